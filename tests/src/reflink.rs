@@ -43,15 +43,29 @@ impl Kind {
     /// The same, of another size.
     pub fn mount_of(self, dir: &Path, size: u64) -> anyhow::Result<()> {
         let image = dir.with_extension("image");
-        File::create_new(&image)?.set_len(size)?;
-        let image = image.to_string_lossy().into_owned();
-        run_ok(&self.program(), &[self.options, &[image.as_str()]].concat())?;
+        let image = image.to_string_lossy();
+        self.make(&image, size)?;
         run_ok("mount", &["-o", "loop", &image, &dir.to_string_lossy()])?;
         let found = dir.join("lost+found");
         if found.exists() {
             fs::remove_dir(found)?;
         }
         Ok(())
+    }
+
+    /// Makes the file, and the file system in it.
+    fn make(self, image: &str, size: u64) -> anyhow::Result<()> {
+        let mkfs =
+            |more: &[&str]| run_ok(&self.program(), &[self.options, more, &[image]].concat()).map(drop);
+        if self.name == BTRFS.name {
+            // Given a file that exists, mkfs.btrfs looks at the file behind every mounted loop device of the machine, and fails
+            // on the volume of another test whose engine is dead. With `--rootdir` it makes the file itself and looks at none.
+            let empty = tempfile::tempdir()?;
+            let (empty, size) = (empty.path().to_string_lossy(), size.to_string());
+            return mkfs(&["--rootdir", &empty, "--byte-count", &size]);
+        }
+        File::create_new(image)?.set_len(size)?;
+        mkfs(&[])
     }
 
     fn program(self) -> String {
