@@ -16,11 +16,14 @@ use crate::catalogue::{Action, load};
 use crate::cluster::{Cluster, Trouble};
 
 /// What this version knows.
-pub const NEWEST: u32 = REPLACED_IN_ORDER;
+pub const NEWEST: u32 = DIFFERENCES_KEPT;
 
 /// A node holds one replica of a volume at most, except on the way from one pool to another. One that was replaced goes when all that stay
 /// are in sync, and not while its copy says something else than another one's. Rolled back, a volume knows what replaces what.
 pub const REPLACED_IN_ORDER: u32 = 1;
+
+/// Copies differ until a scrub has come to its end without a difference, not until one begins; what can't be read is no difference.
+pub const DIFFERENCES_KEPT: u32 = 2;
 
 /// Between questions to those that were not there or not as far.
 const ASK: Duration = Duration::from_secs(5);

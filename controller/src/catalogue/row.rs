@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::command::{
     Attach, ClassWish, Device, Leaving, Limits, NodeKind, PoolKind, PoolWish, Probe, Purpose, VolumeWish,
 };
-use super::scrub::Scrub;
+use super::scrub::{self, Scrub};
 
 /// A node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -219,10 +219,23 @@ pub struct Tombstone {
 }
 
 impl Volume {
-    /// In how many places its copies differ while nobody has said which is right. One copy alone is right.
-    pub fn differing(&self) -> Option<u32> {
-        let left = self.scrub.as_ref().map(|scrub| scrub.remaining);
-        left.filter(|left| *left > 0 && self.row.in_sync().count() > 1)
+    /// In how many places its copies differ, and what ends that, in words; `None` if they don't. One copy alone is right.
+    pub fn differing(&self) -> Option<String> {
+        let scrub = self.scrub.as_ref().filter(|_| self.row.in_sync().count() > 1)?;
+        let places = match scrub.differing() {
+            0 => return None,
+            count => scrub::places(count.into()),
+        };
+        let name = &self.name;
+        let remedy = if scrub.is_running() {
+            format!("wait for the scrub that is under way (storctl volume describe {name})")
+        } else {
+            format!(
+                "have them made equal (storctl volume scrub {name}; where no majority tells whose copy is right, with --prefer NODE), \
+                 after removing a replica that does not keep what is written to it"
+            )
+        };
+        Some(format!("differ in {places}: {remedy}"))
     }
 
     /// Which replicas of `row`, this volume's next one, are to go now because another one has taken their place: none while one that stays is

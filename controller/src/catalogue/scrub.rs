@@ -79,6 +79,10 @@ pub struct Scrub {
     pub mended: u32,
     /// Still differ.
     pub remaining: u32,
+    /// Of those found, places that some copy can't read while all others agree.
+    pub unreadable: u32,
+    /// Places in which copies differed when it began; `None` if that was below [`crate::level::DIFFERENCES_KEPT`].
+    pub inherited: Option<u32>,
     /// When it began.
     pub begun: String,
     /// When it ended.
@@ -95,6 +99,22 @@ impl Scrub {
     /// An engine is at it, or will be.
     pub fn is_running(&self) -> bool {
         self.phase == ScrubPhase::Running
+    }
+
+    /// In how many places copies that can be read may say different things. What an earlier scrub has left counts until this one has
+    /// compared everything.
+    pub fn differing(&self) -> u32 {
+        let Some(inherited) = self.inherited else {
+            return self.remaining;
+        };
+        let mismatched = self.found.saturating_sub(self.unreadable);
+        if self.phase == ScrubPhase::Complete {
+            return mismatched.min(self.remaining);
+        }
+        // That a place is left as it is comes with a later report than that it was found.
+        mismatched
+            .min(self.found.saturating_sub(self.mended))
+            .max(inherited)
     }
 
     /// What its engine is asked, while it is under way.
@@ -135,11 +155,21 @@ impl Scrub {
             chosen: row.try_get("chosen")?,
             mended: row.try_get("mended")?,
             remaining: row.try_get("remaining")?,
+            unreadable: row.try_get("unreadable")?,
+            inherited: row.try_get("inherited")?,
             begun: row.try_get("begun")?,
             ended: row.try_get("ended")?,
             completed: row.try_get("completed")?,
             open: row.try_get("open")?,
             open_bad: row.try_get("open_bad")?,
         }))
+    }
+}
+
+/// So many of what scrubs find, in words.
+pub(super) fn places(count: u64) -> String {
+    match count {
+        1 => "1 place".to_owned(),
+        count => format!("{count} places"),
     }
 }

@@ -200,7 +200,7 @@ statements! {
         v.lineage, v.min_in_sync, v.class, v.wish, v.created, v.revision, v.doubt, v.grow_to, \
         v.blank, v.retired, v.former IS NOT NULL AS goes_back, v.properties, v.most_requests, v.most_bytes, a.transport, a.read_only, a.purpose, a.detaching, a.shared, a.number, \
         s.run, s.phase AS scrub_phase, s.scheduled, s.mend, s.prefer, s.rate, s.cursor, s.reports, s.found, s.chosen, s.mended, \
-        s.remaining, s.begun, s.ended, s.completed, s.open, s.open_bad \
+        s.remaining, s.begun, s.ended, s.completed, s.open, s.open_bad, s.unreadable, s.inherited \
         FROM volumes v LEFT JOIN attachments a ON a.volume = v.id LEFT JOIN scrubs s ON s.volume = v.id \
         WHERE v.id IN (SELECT value FROM json_each(?)) ORDER BY v.name";
     /// `?` is a JSON list of volume ids.
@@ -353,15 +353,15 @@ statements! {
     DELETE_ATTACHMENT = "DELETE FROM attachments WHERE volume = ?";
 
     BEGIN_SCRUB = "INSERT INTO scrubs (volume, run, phase, scheduled, mend, prefer, rate, cursor, reports, found, chosen, \
-        mended, remaining, begun, open, open_bad) VALUES (?, 1, 'running', ?, ?, ?, ?, 0, 0, 0, 0, 0, 0, ?, 0, 0) \
+        mended, remaining, begun, open, open_bad, inherited) VALUES (?, 1, 'running', ?, ?, ?, ?, 0, 0, 0, 0, 0, 0, ?, 0, 0, ?) \
         ON CONFLICT (volume) DO UPDATE SET run = run + 1, phase = 'running', scheduled = excluded.scheduled, \
         mend = excluded.mend, prefer = excluded.prefer, rate = excluded.rate, cursor = 0, reports = 0, found = 0, chosen = 0, mended = 0, \
-        remaining = 0, begun = excluded.begun, ended = NULL";
+        remaining = 0, unreadable = 0, inherited = excluded.inherited, begun = excluded.begun, ended = NULL";
     CHANGE_SCRUB = "UPDATE scrubs SET mend = ?, prefer = ?, rate = ?, scheduled = 0 WHERE volume = ?";
-    /// Cursor; places found; of these chosen; mended; left.
+    /// Cursor; places found; of these chosen; mended; left; found and only unreadable.
     SCRUB_REPORTED = "UPDATE scrubs SET cursor = ?1, reports = reports + 1, found = found + ?2, chosen = chosen + ?3, \
-        mended = mended + ?4, remaining = remaining + ?5, open = open + ?2, open_bad = MIN(open + ?2, open_bad + ?3 + ?5) \
-        WHERE volume = ?6";
+        mended = mended + ?4, remaining = remaining + ?5, open = open + ?2, open_bad = MIN(open + ?2, open_bad + ?3 + ?5), \
+        unreadable = CASE WHEN inherited IS NULL THEN 0 ELSE unreadable + ?6 END WHERE volume = ?7";
     /// Whatever was found before and is not found any more needs nobody's word.
     END_SCRUB = "UPDATE scrubs SET phase = ?1, ended = ?2, \
         completed = CASE ?1 WHEN 'complete' THEN ?2 ELSE completed END, \

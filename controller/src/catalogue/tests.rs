@@ -24,6 +24,7 @@ mod classes;
 mod clones;
 mod contents;
 mod copies;
+mod differing;
 mod dump;
 mod forced;
 mod guests;

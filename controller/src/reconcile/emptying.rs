@@ -9,7 +9,7 @@ use stor_replication::ids::ReplicaId;
 
 use crate::catalogue::Action;
 use crate::catalogue::command::{ClassWish, Leaving, NodeKind};
-use crate::catalogue::row::{Node, Volume, VolumePhase};
+use crate::catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
 use crate::observed::Observations;
 use crate::plan::{self, Asked};
 use crate::policy::Policy;
@@ -166,6 +166,17 @@ fn fate(
             ))
         };
     }
+    let unmade = volume
+        .places
+        .get(&replica)
+        .is_some_and(|place| place.phase == ReplicaPhase::Creating);
+    let awaited = unmade && is(&replica, |member| member.state == MemberState::InSync);
+    if of.lost && awaited && volume.phase == VolumePhase::Creating && !volume.goes_back && !volume.doubt {
+        return Fate::Stuck(
+            "the volume waits for this replica to be made, and was never used: delete it and create it anew"
+                .into(),
+        );
+    }
     if volume.phase != VolumePhase::Available || volume.doubt {
         return Fate::Stuck("the volume is being made, deleted, or locked".into());
     }
@@ -196,13 +207,10 @@ fn fate(
         return Fate::Stuck("no other replica has all writes".into());
     }
     if !of.lost
-        && let Some(left) = volume.differing()
+        && let Some(differ) = volume.differing()
         && is(&replica, |member| member.state == MemberState::InSync)
     {
-        let name = &volume.name;
-        return Fate::Stuck(format!(
-            "its copies differ in {left} places: say whose is right (storctl volume scrub {name} --prefer NODE)"
-        ));
+        return Fate::Stuck(format!("its copies {differ}"));
     }
     if volume.row.replicas.len() >= MAX_REPLICAS {
         return Fate::Stuck(format!(

@@ -44,6 +44,8 @@ fn scrub(phase: ScrubPhase, begun: &str) -> Scrub {
         completed: None,
         open: 0,
         open_bad: 0,
+        unreadable: 0,
+        inherited: Some(0),
     }
 }
 

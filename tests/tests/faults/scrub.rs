@@ -223,6 +223,22 @@ fn a_sector_that_can_not_be_read_is_mended_from_a_good_copy_and_told() -> anyhow
     })
 }
 
+/// The right copy is not replaced by one that may be of the wrong one.
+fn stay_where_they_are(cluster: &Cluster) -> anyhow::Result<()> {
+    let (status, _, complaint) =
+        cluster.storctl(&["pool", "set", "sp01", "--node", "s3", "--tag", "for-db1"])?;
+    ensure!(status == 0, "{complaint}");
+    let (status, _, complaint) =
+        cluster.storctl(&["replica", "move", "db1", "--from", "s1", "--to", "s3"])?;
+    ensure!(
+        status == 4 && complaint.contains("differ in 1 place"),
+        "{complaint}"
+    );
+    let (_, said, complaint) = cluster.storctl(&["node", "drain", "s1", "--dry-run"])?;
+    ensure!(said.contains("differ in 1 place"), "{said}{complaint}");
+    Ok(())
+}
+
 #[test]
 fn of_two_copies_that_differ_both_stay_until_somebody_says_which_is_right() -> anyhow::Result<()> {
     cluster::with(|cluster| {
@@ -265,6 +281,8 @@ fn of_two_copies_that_differ_both_stay_until_somebody_says_which_is_right() -> a
             volume.copies_are_equal().is_err(),
             "one of two copies was overwritten"
         );
+
+        stay_where_they_are(cluster)?;
 
         let (status, _, complaint) = cluster.storctl(&[&scrub[..], &["--prefer", "s3"]].concat())?;
         ensure!(

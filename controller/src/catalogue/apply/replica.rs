@@ -17,15 +17,12 @@ use crate::level::REPLACED_IN_ORDER;
 /// copied.
 //= docs/replication.md#C2
 fn no_false_majority(volume: &Volume) -> Done<()> {
-    let Some(left) = volume.differing() else {
+    let Some(differ) = volume.differing() else {
         return Ok(());
     };
-    let name = &volume.name;
-    let state = format!(
-        "has places where its copies differ ({left} in its last scrub), and a further copy of either would count as a proof: say first \
-         whose copy is right (storctl volume scrub {name} --prefer NODE)"
-    );
-    let object = Object::new(Kind::Volume, name);
+    let state =
+        format!("gets no further replica, which might be of the wrong copy, while its copies {differ}");
+    let object = Object::new(Kind::Volume, &volume.name);
     Err(Refused::State { object, state }.into())
 }
 

@@ -10,8 +10,9 @@ use super::{Apply, Done, Weight};
 use crate::catalogue::load::integer;
 use crate::catalogue::outcome::{Kind, Object, Outcome, Refused};
 use crate::catalogue::row::{Volume, VolumePhase};
-use crate::catalogue::scrub::{Scrub, ScrubPhase};
+use crate::catalogue::scrub::{Scrub, ScrubPhase, places};
 use crate::catalogue::sql;
+use crate::level::DIFFERENCES_KEPT;
 
 impl Apply<'_> {
     /// Begins a scrub; one that is under way goes on, at the pace and in the manner asked for now. Who says which copy is right
@@ -57,6 +58,7 @@ impl Apply<'_> {
                 .execute(&mut *self.conn)
                 .await?;
         } else {
+            let inherited = volume.scrub.as_ref().map_or(0, Scrub::differing);
             sqlx::query(sql::BEGIN_SCRUB)
                 .bind(&id)
                 .bind(scheduled)
@@ -64,6 +66,7 @@ impl Apply<'_> {
                 .bind(prefer.map(|replica| replica.0))
                 .bind(integer(rate))
                 .bind(self.at)
+                .bind((self.level >= DIFFERENCES_KEPT).then_some(inherited))
                 .execute(&mut *self.conn)
                 .await?;
             let by = if scheduled { ", as it is due" } else { "" };
@@ -154,12 +157,14 @@ impl Apply<'_> {
         let chosen = |one: &&Finding| !one.is_certain() && mends(one);
         let chosen = report.findings.iter().filter(chosen).count() as u64;
         let found = report.findings.len() as u64;
+        let unreadable = report.findings.iter().filter(|one| one.wrong.is_empty());
         sqlx::query(sql::SCRUB_REPORTED)
             .bind(integer(report.cursor))
             .bind(integer(found))
             .bind(integer(chosen))
             .bind(report.mended)
             .bind(report.left)
+            .bind(integer(unreadable.count() as u64))
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)
             .await?;
@@ -219,13 +224,6 @@ impl Apply<'_> {
             Some(owner) => self.touch(owner).await,
             None => Ok(()),
         }
-    }
-}
-
-fn places(count: u64) -> String {
-    match count {
-        1 => "1 place".to_owned(),
-        count => format!("{count} places"),
     }
 }
 

@@ -3,7 +3,7 @@
 use super::*;
 
 /// A third node, whose pool is entry `revision`.
-async fn with_third() -> (Catalogue, u64) {
+pub(super) async fn with_third() -> (Catalogue, u64) {
     let mut c = with_volume().await;
     for (node, replica) in [("s1", 0), ("s2", 1)] {
         c.run(observed(node, 1, replica)).await.unwrap();
@@ -183,26 +183,6 @@ async fn a_node_holds_one_replica() {
             "{second:?}"
         );
     }
-}
-
-#[tokio::test]
-async fn a_move_does_not_judge_copies_that_differ() {
-    let (mut c, revision) = with_third().await;
-    sqlx::query(
-        "INSERT INTO scrubs VALUES (?, 1, 'complete', 0, 1, 1, 0, 1, 3, 3, 0, 3, '', '', '', 0, 0, NULL)",
-    )
-    .bind(id(1).to_string())
-    .execute(&mut c.conn)
-    .await
-    .unwrap();
-    let refused = c.run(place(revision, Some(0))).await;
-    assert!(matches!(refused, Err(Refused::State { .. })), "{refused:?}");
-    // What a node had that is away can't be asked.
-    for online in [true, false] {
-        let name = "s1".into();
-        c.run(Action::NodeConnection { name, online }).await.unwrap();
-    }
-    row(c.run(place(revision, Some(0))).await);
 }
 
 #[tokio::test]
