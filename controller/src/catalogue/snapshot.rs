@@ -29,6 +29,9 @@ use super::sql;
 
 type Result<T> = std::result::Result<T, Error>;
 
+/// Volumes of one moment: all of them hold their writes until the last one does.
+pub const MOST_AT_ONCE: usize = 64;
+
 /// Life of a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotPhase {

@@ -17,6 +17,8 @@ use super::changes::are_there;
 use crate::catalogue::Action;
 use crate::catalogue::command::{Attach, Purpose};
 use crate::catalogue::row::{Volume, VolumePhase};
+use crate::catalogue::scrub::Scrub;
+use crate::catalogue::snapshot::MOST_AT_ONCE;
 use crate::observed::Observations;
 
 /// A need must last this long: a user who detaches here and attaches there comes first.
@@ -50,6 +52,13 @@ struct Need {
     attempted: bool,
 }
 
+/// Engines of a node, but for those that fence.
+#[derive(Debug, Default)]
+struct Load {
+    copying: usize,
+    snapping: usize,
+}
+
 /// An engine that reports no progress.
 #[derive(Debug, PartialEq, Eq)]
 struct Quiet {
@@ -63,6 +72,24 @@ impl Healing {
     /// is made.
     pub(super) fn wait_for(&mut self, snapping: BTreeSet<VolumeId>) {
         self.snapping = snapping;
+    }
+
+    /// Whether a volume needs an engine though nothing is to be healed.
+    fn is_asked_for(&self, volume: &Volume) -> bool {
+        self.snapping.contains(&volume.row.volume) || volume.scrub.as_ref().is_some_and(Scrub::is_running)
+    }
+
+    /// Counts a volume's engine among those of its node; whether there is a place for it. Those for snapshots have places of their
+    /// own: they are over in seconds, and all of one moment are needed at once.
+    fn fits(&self, volume: &Volume, node: &str, loads: &mut BTreeMap<String, Load>) -> bool {
+        let load = loads.entry(node.to_owned()).or_default();
+        let (count, most) = if self.snapping.contains(&volume.row.volume) {
+            (&mut load.snapping, MOST_AT_ONCE)
+        } else {
+            (&mut load.copying, PER_NODE)
+        };
+        *count += 1;
+        *count <= most
     }
 
     /// Which engines to start and which to stop.
@@ -92,19 +119,20 @@ impl Healing {
                 .chain(being_healed)
                 .any(|volume| volume.row.volume == *id)
         });
-        let mut busy: BTreeMap<String, usize> = BTreeMap::new();
-        let copying = being_healed.iter().filter(|volume| volume.cut_off.is_empty());
-        for owner in copying.filter_map(|volume| volume.row.owner.clone()) {
-            *busy.entry(owner).or_default() += 1;
+        let mut loads = BTreeMap::new();
+        for volume in being_healed.iter().filter(|volume| volume.cut_off.is_empty()) {
+            if let Some(owner) = &volume.row.owner {
+                self.fits(volume, owner, &mut loads);
+            }
         }
         let mut actions = Vec::new();
         for volume in unhealed {
-            let snapping = self.snapping.contains(&volume.row.volume);
+            let asked = self.is_asked_for(volume);
             let fences = fences(volume);
             let node = if fences {
                 fencer(volume, seen)
             } else {
-                healer(volume, seen, &self.gone, snapping)
+                healer(volume, seen, &self.gone, asked)
             };
             let Some(node) = node else {
                 continue;
@@ -122,16 +150,12 @@ impl Healing {
                     need.pause = (need.pause * 2).min(LONGEST_PAUSE);
                 }
             }
-            if now < need.start && !snapping {
+            if now < need.start && !asked {
                 continue;
             }
             // Somebody waits for the fence; who heals may take hours.
-            if !fences {
-                let load = busy.entry(node.clone()).or_default();
-                if *load >= PER_NODE {
-                    continue;
-                }
-                *load += 1;
+            if !fences && !self.fits(volume, &node, &mut loads) {
+                continue;
             }
             actions.push(Action::Attach(Attach {
                 volume: volume.row.volume,
@@ -159,8 +183,11 @@ impl Healing {
         self.quiet
             .retain(|id, _| being_healed.iter().any(|volume| volume.row.volume == *id));
         let mut actions = Vec::new();
-        let mut copying: BTreeMap<&str, usize> = BTreeMap::new();
-        for volume in being_healed {
+        let mut loads = BTreeMap::new();
+        // Where there are too many, those go that have made their snapshot and have nothing else to do.
+        let mut busy_first: Vec<_> = being_healed.iter().collect();
+        busy_first.sort_by_key(|volume| is_healed(volume, seen) && !self.is_asked_for(volume));
+        for volume in busy_first {
             let id = volume.row.volume;
             if let Some(need) = self.needs.get_mut(&id) {
                 need.attempted = true;
@@ -183,9 +210,7 @@ impl Healing {
                 continue;
             }
             // One that has fenced goes on as one that heals, where there is a place for it.
-            let place = copying.entry(owner).or_default();
-            *place += usize::from(!fences);
-            let too_many = *place > PER_NODE && !fences;
+            let too_many = !fences && !self.fits(volume, owner, &mut loads);
             let detaching = volume.attachment.as_ref().is_some_and(|a| a.detaching);
             if !detaching && (self.is_done(volume, owner, seen, now) || too_many) {
                 actions.push(detach(false));
@@ -212,7 +237,7 @@ impl Healing {
             }
         }
         let copies = !engine.syncing.is_empty() || waiting(volume, seen) || lets_go(volume, seen);
-        if copies || self.snapping.contains(&id) {
+        if copies || self.is_asked_for(volume) {
             self.quiet.remove(&id);
             return false;
         }
@@ -282,15 +307,15 @@ fn fencer(volume: &Volume, seen: &Observations) -> Option<String> {
 }
 
 /// The node that should heal a volume, when there is something to heal and it can be done.
-fn healer(volume: &Volume, seen: &Observations, gone: &BTreeSet<String>, snapping: bool) -> Option<String> {
-    let alone = volume.row.replicas.len() < 2 && !snapping;
+fn healer(volume: &Volume, seen: &Observations, gone: &BTreeSet<String>, asked: bool) -> Option<String> {
+    let alone = volume.row.replicas.len() < 2 && !asked;
     // One of its guests is about to have it.
     let taken = volume.row.owner.is_some() || !volume.guests.is_empty();
     if taken || alone || !is_sure(volume, seen) {
         return None;
     }
     let unequal = !volume.row.clean && volume.row.in_sync().count() > 1;
-    if !unequal && !snapping && !waiting(volume, seen) {
+    if !unequal && !asked && !waiting(volume, seen) {
         return None;
     }
     let mut first = None;

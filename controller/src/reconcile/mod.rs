@@ -32,7 +32,6 @@ use crate::catalogue::Action;
 use crate::catalogue::authority;
 use crate::catalogue::load::{self, Which};
 use crate::catalogue::row::{Node, Volume};
-use crate::catalogue::scrub::Scrub;
 use crate::catalogue::snapshot;
 use crate::cluster::{Cluster, Look, Trouble};
 use crate::observed::Observations;
@@ -172,11 +171,7 @@ async fn actions(
             .collect::<Vec<_>>(),
     );
     actions.extend(snapshots::lost(&missing, &seen, led));
-    let mut needed = snapshots::wanted(&moved);
-    let scrubbed = unhealed.iter().chain(&being_healed);
-    let scrubbed = scrubbed.filter(|volume| volume.scrub.as_ref().is_some_and(Scrub::is_running));
-    needed.extend(scrubbed.map(|volume| volume.row.volume));
-    healing.wait_for(needed);
+    healing.wait_for(snapshots::wanted(&moved));
     actions.extend(healing.decide(&unhealed, &being_healed, &seen, led, Instant::now()));
     actions.extend(changes::leaving(&leaving, &seen));
     actions.extend(changes::replaced(&replaced, &seen));

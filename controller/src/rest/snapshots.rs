@@ -19,13 +19,10 @@ use super::problem::Failure;
 use super::volumes::need;
 use crate::behind;
 use crate::catalogue::command::NewSnapshot;
-use crate::catalogue::snapshot::{self, Which};
+use crate::catalogue::snapshot::{self, MOST_AT_ONCE, Which};
 use crate::catalogue::{Action, Outcome, load};
 use crate::cluster::{Cluster, Look, may_see};
 use crate::show;
-
-/// Volumes of one moment: all of them hold their writes until the last one does.
-const MOST_AT_ONCE: usize = 64;
 
 async fn shown(look: &mut Look, rows: &[snapshot::Snapshot]) -> Result<Vec<Snapshot>, Failure> {
     let ids: BTreeSet<String> = rows.iter().map(|row| row.volume.to_string()).collect();

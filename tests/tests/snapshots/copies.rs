@@ -351,3 +351,23 @@ fn of_several_volumes_all_are_made_or_none() -> anyhow::Result<()> {
         nothing_leaks(cluster)
     })
 }
+
+/// More than a node heals at the same time.
+#[test]
+fn many_detached_volumes_of_one_node_are_kept_at_one_moment() -> anyhow::Result<()> {
+    super::with(
+        "many_detached_volumes_of_one_node_are_kept_at_one_moment",
+        |cluster| {
+            let names = ["v1", "v2", "v3", "v4", "v5", "v6"];
+            for name in names {
+                Volume::create(cluster, name, 1 << 20, &["s1", "s2"])?;
+            }
+            let snapshots = names.map(|name| format!("{name}@moment"));
+            let mut words = vec!["snapshot", "create"];
+            words.extend(snapshots.iter().map(String::as_str));
+            let (status, said, complained) = cluster.storctl(&words)?;
+            ensure!(status == 0, "{said}{complained}");
+            nothing_leaks(cluster)
+        },
+    )
+}
