@@ -146,13 +146,7 @@ pub(super) async fn draft(look: &mut Look, row: &Snapshot, spec: &RestoreSpec) -
             .remedy("bring back a node that has a copy of the snapshot, make room there, or ask for fewer replicas")
             .placement(verdicts(refusal.verdicts))
     })?;
-    let least = min_in_sync(spec.min_in_sync, wish.replicas)?;
-    let first = begun.iter().filter(|one| one.of.is_some()).count();
-    restore.new.min_in_sync = match u8::try_from(first) {
-        // None could leave for another if all that are in sync had to stay.
-        Ok(first) if begun.iter().any(|one| one.replaces.is_some()) => least.min(first),
-        _ => least,
-    };
+    restore.new.min_in_sync = min_in_sync(spec.min_in_sync, wish.replicas)?;
     for one in begun {
         restore.new.placements.push(Placement::from(one.place));
         restore.copies.push(one.of);

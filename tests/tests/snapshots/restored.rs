@@ -114,3 +114,44 @@ pub(super) fn story(cluster: &Cluster) -> anyhow::Result<()> {
     restored.copies_are_equal()?;
     nothing_leaks(cluster)
 }
+
+#[test]
+fn what_is_restored_into_another_pool_keeps_the_minimum_that_was_asked_for() -> anyhow::Result<()> {
+    let test = "what_is_restored_into_another_pool_keeps_the_minimum_that_was_asked_for";
+    super::with(test, |cluster| {
+        let storctl = |line: &str| {
+            let (status, said, complained) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
+            ensure!(status == 0, "{line}: {said}{complained}");
+            Ok(())
+        };
+        let volume = Volume::create(cluster, "db1", SIZE, &["s1"])?;
+        let mut history = volume.fill(&volume.attach_socket()?, SLOTS)?;
+        make(cluster, "db1", "first")?;
+        volume.detach(CLIENT)?;
+        for node in ["s2", "s3"] {
+            let dir = cluster.dir().join(format!("other-{node}"));
+            std::fs::create_dir(&dir)?;
+            storctl(&format!(
+                "pool create other --node {node} --dir {}",
+                dir.display()
+            ))?;
+        }
+        storctl("volume create db2 --from-snapshot db1@first --pool other --replicas 2 --min-in-sync 2")?;
+        let restored = Volume::of(cluster, "db2");
+        let shown = wait::that(wait::LONG, "it has left the pool of the snapshot", || {
+            let shown = restored.shown()?;
+            let moved = shown
+                .replicas
+                .iter()
+                .all(|one| one.pool == "other" && one.in_sync);
+            Ok(if moved {
+                Ok(shown)
+            } else {
+                Err(format!("{shown:?}"))
+            })
+        })?;
+        ensure!((shown.replicas.len(), shown.min_in_sync) == (2, 2), "{shown:?}");
+        restored.holds(&restored.attach_socket()?, &mut history)?;
+        restored.detach(CLIENT)
+    })
+}
