@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use stor_api::client::{Client, Options, Wish, default_url};
+use stor_api::objects::Plan;
 
 use crate::args::Global;
 use crate::failure::Failure;
@@ -45,8 +46,19 @@ impl Context {
 
     /// With `--dry-run`: shows what `wish` would do. `false` when the wish is to be carried out.
     pub(crate) async fn planned(&self, wish: &Wish<'_>) -> Result<bool, Failure> {
+        self.all_planned(std::slice::from_ref(wish)).await
+    }
+
+    /// The same for several, as one plan.
+    pub(crate) async fn all_planned(&self, wishes: &[Wish<'_>]) -> Result<bool, Failure> {
         if self.dry_run {
-            self.out.plan(&self.client.plan(wish).await?)?;
+            let (mut steps, mut placement) = (Vec::new(), Vec::new());
+            for wish in wishes {
+                let plan = self.client.plan(wish).await?;
+                steps.extend(plan.steps);
+                placement.extend(plan.placement);
+            }
+            self.out.plan(&Plan { steps, placement })?;
         }
         Ok(self.dry_run)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use stor_api::client::Filter;
+use stor_api::client::{Filter, Wish};
 use stor_api::objects::{Orphan, OrphanRemoval};
 use stor_api::size;
 
@@ -32,37 +32,84 @@ pub(super) async fn run(context: &Context, node: Option<String>, remove: bool) -
             .list(orphans, "nothing is in the pools that belongs to nothing", table)?;
         return all_checked(&unchecked);
     }
+    remove_all(context, &filter, &orphans).await?;
+    all_checked(&unchecked)
+}
+
+async fn remove_all(context: &Context, filter: &Filter, orphans: &[Orphan]) -> Result<(), Failure> {
+    let mut places = BTreeMap::new();
+    for orphan in orphans {
+        let place = places.entry((&orphan.pool, &orphan.node));
+        let removal = place.or_insert(OrphanRemoval { names: Vec::new() });
+        removal.names.push(orphan.name.clone());
+    }
+    let wishes: Vec<_> = places
+        .iter()
+        .map(|((name, node), removal)| Wish::RemoveOrphans { name, node, removal })
+        .collect();
+    if context.all_planned(&wishes).await? {
+        return Ok(());
+    }
     if !context.yes {
         let question = format!(
             "{}\nAll of this is removed for good.",
-            table(&orphans).render(None)
+            table(orphans).render(None)
         );
         confirm(&question, "storctl pool check --remove")?;
     }
-    let mut places = BTreeMap::<(String, String), Vec<String>>::new();
-    for orphan in &orphans {
-        let place = (orphan.pool.clone(), orphan.node.clone());
-        places.entry(place).or_default().push(orphan.name.clone());
+    for ((pool, node), removal) in &places {
+        context.client.remove_orphans(pool, node, removal).await?;
     }
-    for ((pool, node), names) in places {
-        let removal = OrphanRemoval { names };
-        context.client.remove_orphans(&pool, &node, &removal).await?;
+    if context.no_wait {
+        note(&format!("to be removed: {}", orphans.len()));
+        return Ok(());
     }
-    if !context.no_wait {
-        wait::until(context, "removing what belongs to nothing", || async {
-            let left = context.client.orphans(&filter).await?;
-            let left: Vec<_> = left.iter().filter(|orphan| orphans.contains(orphan)).collect();
-            Ok(match left.first() {
-                None => Look::Done(()),
-                Some(first) => {
-                    Look::Pending(format!("{} are left, such as {}", left.len(), first.name), None)
-                }
-            })
-        })
-        .await?;
+    let what = "removing what belongs to nothing";
+    let refused = wait::until(context, what, || refused(context, filter, orphans)).await?;
+    note(&format!("removed: {}", orphans.len() - refused.len()));
+    if refused.is_empty() {
+        return Ok(());
     }
-    note(&format!("removed: {}", orphans.len()));
-    all_checked(&unchecked)
+    Err(Failure::failed(format!("not removed: {}", refused.len()))
+        .why(refused.join("; "))
+        .help("end what uses it on that node, and ask again"))
+}
+
+/// Once the nodes have dealt with all that was `asked`: what they could not remove, and why.
+async fn refused(context: &Context, filter: &Filter, asked: &[Orphan]) -> Result<Look<Vec<String>>, Failure> {
+    let left = context.client.orphans(filter).await?;
+    let pools = context.client.pools().await?;
+    let mut refused = Vec::new();
+    for Orphan {
+        node,
+        pool,
+        name,
+        refusals,
+        ..
+    } in asked
+    {
+        // Nothing is listed of a pool that could not be looked through, either.
+        if !pools
+            .iter()
+            .any(|one| (&one.node, &one.name) == (node, pool) && one.checked)
+        {
+            return Ok(Look::Pending(
+                format!("pool {pool} on {node} can't be looked through"),
+                None,
+            ));
+        }
+        match left
+            .iter()
+            .find(|now| (&now.node, &now.pool, &now.name) == (node, pool, name))
+        {
+            None => {}
+            Some(now) if now.refusals > *refusals => {
+                refused.push(format!("{name} in {pool} on {node}: {}", now.error));
+            }
+            Some(_) => return Ok(Look::Pending(format!("{name} is still there"), None)),
+        }
+    }
+    Ok(Look::Done(refused))
 }
 
 /// What was not looked at is not clean.

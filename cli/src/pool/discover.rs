@@ -39,12 +39,13 @@ pub(super) async fn run(context: &Context, dir: &str, like: &PoolSpec) -> Result
             ));
         }
     }
+    let wishes: Vec<_> = specs.iter().map(stor_api::client::Wish::CreatePool).collect();
+    if context.all_planned(&wishes).await? {
+        return Ok(());
+    }
     let mut made: Vec<Pool> = Vec::new();
     let mut failed: Vec<String> = Vec::new();
     for spec in &specs {
-        if context.planned(&stor_api::client::Wish::CreatePool(spec)).await? {
-            continue;
-        }
         // One bad disk must not keep the others from use.
         match make(context, spec).await {
             Ok(pool) => made.push(pool),

@@ -93,7 +93,8 @@ pub fn pool(row: &row::Pool, seen: &Observations) -> Pool {
         room_bytes: limit.saturating_sub(row.promised),
         snapshots: heard.map_or_else(String::new, |report| report.snapshots.clone()),
         replicas: row.replicas,
-        checked: heard.is_some_and(|report| report.checked),
+        // What an offline node had found is not listed.
+        checked: seen.online(&row.wish.node) && heard.is_some_and(|report| report.checked),
         revision: row.revision,
     }
 }
@@ -180,6 +181,8 @@ pub fn orphans(seen: &Observations, node: Option<&str>) -> Vec<Orphan> {
                     name: orphan.name.clone(),
                     what: orphan.what.clone(),
                     bytes: orphan.bytes,
+                    refusals: orphan.refusals,
+                    error: orphan.error.clone(),
                 })
             })
         })

@@ -15,7 +15,7 @@ use crate::pool::lvm::ThinError;
 use crate::pool::lvm::cut_short::Mended;
 use crate::pool::lvm::own::OwnSpace;
 use crate::pool::lvm::run::Lvm;
-use crate::pool::orphans::{self, Orphan, Wanted};
+use crate::pool::orphans::{self, Orphan, Refused, Wanted};
 use crate::pool::probe::Snapshots;
 use crate::pool::{Opener, PoolError, PoolSpec, Usage};
 
@@ -81,6 +81,7 @@ pub struct Keeper {
     copies: Copies,
     own: OwnSpace,
     checked: Option<(Instant, Wanted, Vec<Orphan>)>,
+    refused: BTreeMap<String, Refused>,
 }
 
 /// Between looks for what belongs to nothing: they go through every directory of the pool.
@@ -138,7 +139,11 @@ impl Keeper {
             pool
         } else {
             let mut pool = backing::open(spec, &self.lvm, opener)?;
-            let finished = pool.finish_deletions()?;
+            // It is tried again as that replica's own work, and no reason not to serve the others.
+            let finished = pool.finish_deletions().unwrap_or_else(|error| {
+                tracing::warn!(pool = %spec.name, %error, "a replica that was deleted can't be removed yet");
+                0
+            });
             if let Room::Thin(room) = pool.room()
                 && let Err(error) = self.own.end_former(&room)
             {
@@ -227,9 +232,10 @@ impl Keeper {
             return Some(found.clone());
         }
         let removed = orphans::remove(room, wanted, &task.remove);
-        let found = removed.and_then(|()| orphans::find(room, wanted));
+        let found = removed.and_then(|refused| Ok((orphans::find(room, wanted)?, refused)));
         match found {
-            Ok(found) => {
+            Ok((mut found, refused)) => {
+                self.note_refusals(&mut found, refused);
                 self.checked = Some((Instant::now(), wanted.clone(), found.clone()));
                 Some(found)
             }
@@ -238,6 +244,19 @@ impl Keeper {
                 self.checked = None;
                 None
             }
+        }
+    }
+
+    /// Adds the removals that have just failed to those before, of what is still there.
+    fn note_refusals(&mut self, found: &mut [Orphan], mut refused: BTreeMap<String, String>) {
+        let mut before = std::mem::take(&mut self.refused);
+        for orphan in found {
+            orphan.refused = before.remove(&orphan.name).unwrap_or_default();
+            if let Some(why) = refused.remove(&orphan.name) {
+                let times = orphan.refused.times.saturating_add(1);
+                orphan.refused = Refused { times, why };
+            }
+            self.refused.insert(orphan.name.clone(), orphan.refused.clone());
         }
     }
 
@@ -265,9 +284,13 @@ impl Keeper {
                 Err(error) => {
                     tracing::debug!(path = %spec.path.display(), %error, "a pool that goes can't be opened");
                     // What is left is no pool any more.
+                    let closed = error.to_string();
                     return backing::give_up_rest(spec, &self.lvm, opener, error).map_err(|error| Kept {
+                        why: match error {
+                            PoolError::Thin(ThinError::Unopened { .. }) => format!("{closed}; {error}"),
+                            error => error.to_string(),
+                        },
                         occupied: false,
-                        ..Kept::by(&error)
                     });
                 }
             },
@@ -342,51 +365,4 @@ fn do_work(pool: &mut dyn Backing, key: Key, work: Work) -> Result<Worked, Strin
 }
 
 #[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use tempfile::TempDir;
-
-    use super::*;
-    use crate::pool::Kind;
-    use crate::pool::lvm::tests::{LIMIT, Machine, opener, spec, thin};
-    use crate::pool::marker::{self, Marker};
-
-    /// LVM could not be asked while the pool was wanted; when it can, the pool is not wanted any more.
-    #[test]
-    fn a_pool_that_was_never_made_is_not_made_to_be_given_up() {
-        let machine = Machine::new();
-        let spec = spec(&thin());
-        let mut keeper = Keeper::new(machine.room(LIMIT).lvm);
-        machine.is_silent();
-        keeper
-            .look(&spec, "boot", &opener(), &Task::default())
-            .unwrap_err();
-        keeper.retire(&spec, &opener()).unwrap_err();
-        machine.answers();
-        keeper.retire(&spec, &opener()).unwrap();
-        // Whoever makes one asks for the disks that LVM has.
-        let asked = machine.commands();
-        assert!(asked.iter().any(|command| command == "vgs"), "{asked:?}");
-        assert!(!asked.iter().any(|command| command == "pvs"), "{asked:?}");
-    }
-
-    #[test]
-    fn a_directory_that_was_refused_is_given_up_as_it_is() {
-        let others = TempDir::new().unwrap();
-        marker::write(others.path(), &Marker::new("s2", "sp01")).unwrap();
-        for path in [Path::new("/etc"), others.path()] {
-            let spec = PoolSpec {
-                name: "sp01".to_owned(),
-                path: path.to_owned(),
-                kind: Kind::File,
-            };
-            let mut keeper = Keeper::default();
-            keeper
-                .look(&spec, "boot", &opener(), &Task::default())
-                .unwrap_err();
-            keeper.retire(&spec, &opener()).unwrap();
-        }
-        assert!(marker::read(others.path()).unwrap().is_some());
-    }
-}
+mod tests;

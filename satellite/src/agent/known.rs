@@ -27,8 +27,8 @@ const VERSION: u32 = 1;
 pub struct KnownPool {
     /// The directory.
     pub path: PathBuf,
-    /// Id of its marker.
-    pub id: Uuid,
+    /// Id of its marker; none while it is being made of disks.
+    pub id: Option<Uuid>,
     /// It is an LVM thin pool, and the path is `/dev/VG/POOL`.
     #[serde(default)]
     pub thin: bool,
@@ -44,6 +44,25 @@ pub struct KnownPool {
 }
 
 impl KnownPool {
+    /// One that is asked for under a revision, before anything was found of it.
+    pub fn asked(spec: &PoolSpec, revision: u64) -> Self {
+        let (thin, disks) = match &spec.kind {
+            Kind::File => (false, Vec::new()),
+            Kind::Thin(thin) => (
+                true,
+                thin.devices.iter().map(|device| device.path.clone()).collect(),
+            ),
+        };
+        Self {
+            path: spec.path.clone(),
+            id: None,
+            thin,
+            disks,
+            revision,
+            cache: None,
+        }
+    }
+
     /// As it is to be opened to be given up; `None` if the path is none.
     pub fn leaving(&self, name: &str) -> Option<PoolSpec> {
         let kind = if self.thin {
@@ -150,6 +169,25 @@ impl Known {
             .flatten()
     }
 
+    /// Whether who asks for `spec` can mean the pool on record: he names the same place, and no other disks.
+    pub fn is_meant_by(&self, spec: &PoolSpec) -> bool {
+        let disks = KnownPool::asked(spec, 0).disks;
+        self.pool(&spec.name, &spec.path)
+            .is_some_and(|known| disks.is_empty() || disks == known.disks)
+    }
+
+    /// Notes a pool before it is made of disks: they are given back even if it never comes to be.
+    pub fn begin(&mut self, spec: &PoolSpec, revision: u64) -> Result<(), KnownError> {
+        let makes = matches!(&spec.kind, Kind::Thin(thin) if thin.make && !thin.devices.is_empty());
+        if !makes || self.content.pools.contains_key(&spec.name) {
+            return Ok(());
+        }
+        self.change([KnownChange::Pool(
+            spec.name.clone(),
+            KnownPool::asked(spec, revision),
+        )])
+    }
+
     /// The pool on record is the one that is asked for under this revision.
     pub fn wanted_again(&mut self, name: &str, revision: u64) -> Result<(), KnownError> {
         let again = self.content.pools.get(name).map(|known| KnownPool {
@@ -183,6 +221,13 @@ impl Known {
                     // It is told until the pool was seen ready.
                     if pool.revision == 0 {
                         pool.revision = content.pools.get(&name).map_or(0, |before| before.revision);
+                    }
+                    // Who takes a pool back names no disks.
+                    if let Some(before) = content.pools.get(&name)
+                        && before.id == pool.id
+                        && pool.disks.is_empty()
+                    {
+                        pool.disks.clone_from(&before.disks);
                     }
                     content.pools.insert(name, pool);
                 }

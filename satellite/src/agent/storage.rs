@@ -25,7 +25,7 @@ use super::recopies::Recopies;
 use crate::pool::backing::Room;
 use crate::pool::lvm::run::Lvm;
 use crate::pool::orphans::Wanted;
-use crate::pool::{Kind, Opener, PoolSpec};
+use crate::pool::{Opener, PoolSpec};
 use crate::replicas::{ReplicaReport, ReplicaSpec, Server};
 
 type Key = (VolumeId, ReplicaId);
@@ -210,13 +210,19 @@ impl Storage {
         slot.again = false;
         let known = self.known.pool(name, &slot.spec.path);
         let opener = Opener {
-            known: known.map(|known| known.id),
+            known: known.and_then(|known| known.id),
             cache: known.and_then(|known| known.cache.clone()),
             ..opener
         };
-        let (spec, pool, leaving) = (slot.spec.clone(), name.to_owned(), slot.leaving);
+        let (pool, leaving) = (name.to_owned(), slot.leaving);
+        // The record has the disks also of one that was taken back without naming them.
+        let recorded = known.filter(|_| leaving).and_then(|known| known.leaving(name));
+        let spec = recorded.unwrap_or_else(|| slot.spec.clone());
         let (boot, done) = (self.boot.clone(), self.done.clone());
         let revision = self.desired.pool_revisions.get(name).copied().unwrap_or(0);
+        if !leaving && let Err(error) = self.known.begin(&spec, revision) {
+            tracing::warn!(pool, %error, "a pool is made without being on record");
+        }
         let known: Option<BTreeSet<Key>> = self
             .desired
             .keep
@@ -323,13 +329,15 @@ impl Storage {
         let report = match done.outcome {
             // A command that failed, or hung: the next look goes on with it.
             Outcome::Retired(Err(Kept { why: error, occupied })) => {
-                if occupied && self.desired.pools.contains_key(&done.pool) {
-                    // Whoever asks for a pool by its name again wants this one, with all that is in it.
+                let wanted = self.desired.pools.get(&done.pool);
+                if occupied && wanted.is_some_and(|spec| self.known.is_meant_by(spec)) {
+                    // Whoever asks for it again wants it with all that is in it.
                     let revision = self.desired.pool_revisions.get(&done.pool).copied();
                     let written = self.known.wanted_again(&done.pool, revision.unwrap_or(0));
                     self.begin_anew(&done.pool);
                     return written;
                 }
+                slot.revision = done.revision;
                 let told = Err(error.clone());
                 if slot.last.replace(told.clone()) != Some(told) {
                     tracing::warn!(pool = %done.pool, reason = %error, "the pool is not given up yet");
@@ -390,24 +398,12 @@ impl Storage {
         spec: &PoolSpec,
         report: &PoolReport,
     ) -> Result<(), KnownError> {
-        let (thin, disks) = match &spec.kind {
-            Kind::File => (false, Vec::new()),
-            Kind::Thin(thin) => (
-                true,
-                thin.devices.iter().map(|device| device.path.clone()).collect(),
-            ),
+        let found = KnownPool {
+            id: Some(report.id),
+            cache: report.concluded.clone(),
+            ..KnownPool::asked(spec, revision)
         };
-        let mut changes = vec![KnownChange::Pool(
-            pool.to_owned(),
-            KnownPool {
-                path: spec.path.clone(),
-                id: report.id,
-                thin,
-                disks,
-                revision,
-                cache: report.concluded.clone(),
-            },
-        )];
+        let mut changes = vec![KnownChange::Pool(pool.to_owned(), found)];
         for (key, result) in &report.replicas {
             let Some(wanted) = self.desired.replicas.get(key) else {
                 continue;

@@ -3,13 +3,14 @@
 //!
 //! Nothing is removed but by its name, after another look that still finds it to belong to nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirEntry, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
@@ -34,6 +35,17 @@ pub struct Orphan {
     pub what: &'static str,
     /// Bytes it has.
     pub bytes: u64,
+    /// What came of attempts to remove it.
+    pub refused: Refused,
+}
+
+/// Removals that failed.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Refused {
+    /// How many.
+    pub times: u32,
+    /// Why the last one did.
+    pub why: String,
 }
 
 const REPLICA: &str = "replica that nobody asked for";
@@ -49,26 +61,36 @@ pub fn find(room: &Room, wanted: &Wanted) -> Result<Vec<Orphan>, String> {
     }
 }
 
-/// Removes those of these names that still are; what is in use is refused.
-pub fn remove(room: &Room, wanted: &Wanted, names: &[String]) -> Result<(), String> {
+/// Removes those of these names that still are. Returns which could not be, and why: what is in use is refused.
+pub fn remove(room: &Room, wanted: &Wanted, names: &[String]) -> Result<BTreeMap<String, String>, String> {
+    let mut refused = BTreeMap::new();
     if names.is_empty() {
-        return Ok(());
+        return Ok(refused);
     }
     if let Room::Thin(room) = room {
         room.forget();
     }
-    for orphan in find(room, wanted)?
-        .into_iter()
-        .filter(|orphan| names.contains(&orphan.name))
+    let pool = room.place();
+    for Orphan {
+        name, what, bytes, ..
+    } in find(room, wanted)?
     {
-        tracing::warn!(pool = %room.place().display(), name = orphan.name, what = orphan.what, bytes = orphan.bytes, "removed");
-        match room {
-            Room::Directory(path) => remove_file(path, &orphan.name)
-                .map_err(|error| format!("cannot remove {} in {}: {error}", orphan.name, path.display()))?,
-            Room::Thin(room) => room.discard(&orphan.name).map_err(|error| error.to_string())?,
+        if !names.contains(&name) {
+            continue;
+        }
+        let removed = match room {
+            Room::Directory(path) => remove_file(path, &name).map_err(|error| error.to_string()),
+            Room::Thin(room) => room.discard(&name).map_err(|error| error.to_string()),
+        };
+        match removed {
+            Ok(()) => tracing::warn!(pool = %pool.display(), name, what, bytes, "removed"),
+            Err(why) => {
+                tracing::warn!(pool = %pool.display(), name, why, "not removed");
+                refused.insert(name, why);
+            }
         }
     }
-    Ok(())
+    Ok(refused)
 }
 
 fn in_directory(pool: &Path, wanted: &Wanted) -> io::Result<Vec<Orphan>> {
@@ -138,7 +160,12 @@ fn belongs_not(directory: &Path, file: &str, volume: VolumeId, wanted: &Wanted) 
 fn orphan(entry: &DirEntry, name: String, what: &'static str) -> io::Result<Orphan> {
     // The unit of st_blocks is 512 bytes on every file system.
     let bytes = entry.metadata()?.blocks().saturating_mul(512);
-    Ok(Orphan { name, what, bytes })
+    Ok(Orphan {
+        name,
+        what,
+        bytes,
+        refused: Refused::default(),
+    })
 }
 
 /// Removes a file that nobody has locked, and its directory with the last one.
@@ -148,7 +175,10 @@ fn remove_file(pool: &Path, name: &str) -> io::Result<()> {
         return fs::remove_dir(&path);
     }
     let file = File::open(&path)?;
-    flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Err(Errno::WOULDBLOCK) => return Err(io::Error::other("a process has it locked")),
+        locked => locked?,
+    }
     fs::remove_file(&path)?;
     let directory = path.parent().unwrap_or(pool);
     if directory != pool
@@ -173,7 +203,12 @@ fn in_thin_pool(room: &ThinRoom, wanted: &Wanted) -> Result<Vec<Orphan>, String>
         };
         let bytes = mapped.allocated(&room.group, &lv.name).unwrap_or(0);
         let name = lv.name;
-        found.push(Orphan { name, what, bytes });
+        found.push(Orphan {
+            name,
+            what,
+            bytes,
+            refused: Refused::default(),
+        });
     }
     found.sort();
     Ok(found)
@@ -237,8 +272,9 @@ mod tests {
         let asked: Vec<_> = left.iter().chain(&own).cloned().collect();
         let open = File::open(pool.join(&left[1])).unwrap();
         flock(&open, FlockOperation::NonBlockingLockExclusive).unwrap();
-        let refused = remove(&room, &wanted, &asked).unwrap_err();
-        assert!(refused.contains("r2.data"), "{refused}");
+        let refused = remove(&room, &wanted, &asked).unwrap();
+        assert_eq!(refused.keys().collect::<Vec<_>>(), [&left[1]]);
+        assert!(!pool.join(&left[2]).exists(), "one that stays keeps no other");
         drop(open);
         remove(&room, &wanted, &asked).unwrap();
         assert_eq!(

@@ -10,6 +10,7 @@
 
 mod command_lines;
 mod damage;
+mod orphans;
 mod pools;
 mod requests;
 mod start;

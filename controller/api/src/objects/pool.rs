@@ -132,6 +132,12 @@ pub struct Orphan {
     pub what: String,
     /// Bytes it has.
     pub bytes: u64,
+    /// How often its node could not remove it since its satellite was started.
+    #[serde(default)]
+    pub refusals: u32,
+    /// Why not, the last time.
+    #[serde(default)]
+    pub error: String,
 }
 
 /// What is to be removed of that.

@@ -17,6 +17,8 @@ use super::told::copy_status;
 use super::*;
 use crate::agent::desired::WantedReplica;
 use crate::peers::Peers;
+use crate::pool::Kind;
+use crate::pool::lvm::tests as lvm;
 
 /// Far above what anything here takes: reached only by a defect.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -108,4 +110,29 @@ fn a_copy_is_missing_only_when_it_was_to_be_kept_before_it_was_looked_for() {
     assert_eq!(told(CopyWish::Keep), Told::Missing, "it was cut off");
     std::fs::write(&copy, [0; 4096]).unwrap();
     assert_eq!(told(CopyWish::Keep), Told::There);
+}
+
+/// Its satellite ends before it has given the disks back, and the next one is told nothing of the pool.
+#[tokio::test]
+async fn a_pool_that_never_came_to_be_is_given_up_after_a_restart() {
+    let (directory, machine) = (TempDir::new().unwrap(), lvm::Machine::new());
+    machine.is_silent();
+    let started = async |desired: &Desired| {
+        let known = Known::load(&directory.path().join("known.json")).unwrap();
+        let (done, mut jobs) = mpsc::channel(4);
+        let mut storage = Storage::new("s1", "boot", known, None, done);
+        storage.lvm = machine.room(lvm::LIMIT).lvm;
+        storage.set(desired);
+        assert!(storage.pools.contains_key("sp01"), "nobody looks after it");
+        storage.take(jobs.recv().await.unwrap()).unwrap();
+        storage
+    };
+    let wanted = Desired {
+        pools: [("sp01".to_owned(), lvm::spec(&lvm::thin()))].into(),
+        ..Desired::default()
+    };
+    started(&wanted).await;
+    assert_eq!(started(&Desired::default()).await.left_pools().len(), 1);
+    machine.answers();
+    assert_eq!(started(&Desired::default()).await.known.pools().count(), 0);
 }

@@ -19,13 +19,16 @@ impl Storage {
     pub fn pools(&self) -> Vec<proto::PoolStatus> {
         self.pools
             .iter()
-            .filter(|(_, slot)| !slot.leaving)
             .filter_map(|(name, slot)| {
                 let mut status = proto::PoolStatus {
                     name: name.clone(),
                     revision: slot.revision,
                     ..Default::default()
                 };
+                if slot.leaving {
+                    status.error = self.in_the_way(name, slot)?;
+                    return Some(status);
+                }
                 match &slot.last {
                     Some(Ok(report)) => {
                         status.error = report.obstacle.clone().unwrap_or_default();
@@ -54,6 +57,14 @@ impl Storage {
                 (slot.last.is_some() || !status.error.is_empty()).then_some(status)
             })
             .collect()
+    }
+
+    /// Why a new pool can't have the name of one that goes, once that was tried for it.
+    fn in_the_way(&self, name: &str, slot: &Slot) -> Option<String> {
+        let wanted = self.desired.pool_revisions.get(name)?;
+        let why = slot.last.as_ref()?.as_ref().err()?;
+        (*wanted == slot.revision)
+            .then(|| format!("the pool that had this name is not given back yet: {why}"))
     }
 
     /// What the pool's job waits for, once that takes too long.
@@ -272,6 +283,8 @@ fn orphan(from: &Orphan) -> proto::Orphan {
         name: from.name.clone(),
         what: from.what.to_owned(),
         bytes: from.bytes,
+        refusals: from.refused.times,
+        error: from.refused.why.clone(),
     }
 }
 

@@ -90,6 +90,17 @@ pub enum ThinError {
         /// Its name.
         group: String,
     },
+    /// It is left of an earlier pool of this name.
+    #[error(
+        "there is a volume group {group} of an earlier pool of this name, on {disks}; choose another name with --lvm-thin VG/POOL, or use \
+             what is there without --device"
+    )]
+    OnOtherDisks {
+        /// Its name.
+        group: String,
+        /// Those it is on.
+        disks: String,
+    },
     /// Another pool's.
     #[error("{group}/{pool} is pool {used_as} of node {node}{}", cluster.as_ref().map_or_else(String::new, |id| format!(" of cluster {id}")))]
     Used {
@@ -271,6 +282,15 @@ pub enum ThinError {
         group: String,
         /// A volume beside the pool, or in it.
         volume: String,
+    },
+    /// It may hold something, and can't be looked into.
+    #[error(
+        "nothing was removed; if the pool is beyond help and nobody needs what is in its volume group: `vgreduce --removemissing --force {group}`, \
+             `vgremove {group}`; then it is given back by itself"
+    )]
+    Unopened {
+        /// The volume group.
+        group: String,
     },
     /// /dev does not lead to it.
     #[error("{} does not lead to the volume {volume}; is /dev the machine's own?", path.display())]

@@ -58,7 +58,7 @@ pub(super) fn make_if_asked(
             });
         }
         // Complete: whether the pool in it is good shows when it is taken.
-        Some(group) if !group.has(MAKING) => return Ok(()),
+        Some(group) if !group.has(MAKING) => return is_on_its_disks(room, thin),
         Some(group) => missing(&group)?,
     }
     let all = report::volumes(&room.lvm, &room.group)?;
@@ -72,6 +72,18 @@ pub(super) fn make_if_asked(
         make_pool(room, thin)?;
     }
     Ok(())
+}
+
+/// Refuses a group that is on none of the disks of which it was to be made.
+fn is_on_its_disks(room: &ThinRoom, thin: &Thin) -> Result<(), ThinError> {
+    let mut all = report::disks(&room.lvm)?;
+    all.retain(|(_, group)| *group == room.group);
+    let paths: Vec<_> = all.into_iter().map(|(path, _)| path).collect();
+    if thin.devices.iter().any(|device| paths.contains(&device.path)) {
+        return Ok(());
+    }
+    let (group, disks) = (room.group.clone(), paths.join(", "));
+    Err(ThinError::OnOtherDisks { group, disks })
 }
 
 pub(super) fn is_pool(lv: &Lv, room: &ThinRoom) -> bool {

@@ -227,3 +227,18 @@ fn a_group_in_which_others_have_a_volume_is_not_given_back() {
     unmake::unmake(&room, &|_| Ok(())).unwrap();
     assert!(report::group(&room.lvm, &room.group).unwrap().is_none());
 }
+
+/// The node was installed anew, and has no record of it.
+#[test]
+fn an_earlier_pool_of_the_same_name_is_not_taken_for_one_on_other_disks() {
+    let (machine, room) = Machine::with_replica();
+    let before = machine.state();
+    let path = "/dev/sdc".to_owned();
+    let wish = Thin {
+        devices: vec![Device { path, ..device() }],
+        ..thin()
+    };
+    let refused = make(&room, &wish, &disk(None, None)).unwrap_err().to_string();
+    assert!(refused.contains("on /dev/sdb"), "{refused}");
+    assert_eq!(machine.state(), before);
+}

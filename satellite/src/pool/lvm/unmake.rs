@@ -120,10 +120,16 @@ pub(super) fn unmake_rest(
 ) -> Result<(), ThinError> {
     if let Some(group) = report::group(&room.lvm, &room.group)? {
         let ours = group.has(MADE) && whose(spec, opener).iter().all(|tag| group.has(tag));
-        if !ours || !group.has(MAKING) {
-            // Complete, and it could not be opened for now; or another's.
-            missing(&group)?;
-            return if ours { Err(gone(room)) } else { Ok(()) };
+        if !ours {
+            // Our tags may be on a pool in it.
+            return if opener.known.is_some() {
+                missing(&group)
+            } else {
+                Ok(())
+            };
+        }
+        if !group.has(MAKING) {
+            return Err(ThinError::Unopened { group: group.name });
         }
         let all = report::volumes(&room.lvm, &room.group)?;
         in_other_use(room, &all)?;
@@ -182,11 +188,6 @@ fn in_other_use(room: &ThinRoom, all: &[Lv]) -> Result<(), ThinError> {
             volume: lv.name.clone(),
         })
     })
-}
-
-fn gone(room: &ThinRoom) -> ThinError {
-    let (group, pool) = (room.group.clone(), room.pool.clone());
-    ThinError::Gone { group, pool }
 }
 
 /// What LVM has written at a disk's beginning names the pool, and nobody has written before that since. A disk that
