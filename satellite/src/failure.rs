@@ -3,7 +3,7 @@
 //! Nothing of it is active unless [`DIRECTORY`] is set, as tests do: then each point that is passed is noted in
 //! `DIRECTORY/NODE.passed`, and the process ends at the one named in `DIRECTORY/NODE.die`, which it removes first: as a
 //! SIGKILL would end it. `NAME 3` is the third passage from then on. So a test runs an operation once, learns by which points
-//! it leads, and runs it again for each.
+//! it leads, and runs it again for each. At the point named in `DIRECTORY/NODE.stop` it stands still until that file is gone.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -36,6 +36,10 @@ pub fn point(name: &str) {
         .and_then(|mut file| file.write_all(format!("{name}\n").as_bytes()));
     if let Err(error) = noted {
         tracing::error!(name, %error, "a failure point can't be noted");
+    }
+    let stop = directory.join(format!("{node}.stop"));
+    while fs::read_to_string(&stop).is_ok_and(|wanted| wanted == name) {
+        std::thread::sleep(std::time::Duration::from_millis(100));
     }
     let die = directory.join(format!("{node}.die"));
     let text = fs::read_to_string(&die).unwrap_or_default();

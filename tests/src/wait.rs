@@ -16,6 +16,12 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The same in a virtual machine, where every look costs fifty times as much.
 const PAUSE_THERE: Duration = Duration::from_millis(500);
 
+/// A deadline as it is on this machine: in an emulated one everything may take several times as long.
+pub fn here(limit: Duration) -> Duration {
+    let times = env::var(INSIDE).ok().and_then(|times| times.parse().ok());
+    limit * times.unwrap_or(1)
+}
+
 /// Looks until `look` says yes. An error of `look` ends it.
 pub fn until(
     limit: Duration,
@@ -38,11 +44,12 @@ pub fn that<T>(
     mut look: impl FnMut() -> anyhow::Result<Result<T, String>>,
 ) -> anyhow::Result<T> {
     let start = Instant::now();
-    // In a virtual machine: how many times as long it may take there.
-    let there = env::var(INSIDE).ok();
-    let times = there.as_ref().and_then(|times| times.parse().ok()).unwrap_or(1);
-    let pause = if there.is_some() { PAUSE_THERE } else { PAUSE };
-    let limit = limit * times;
+    let pause = if env::var_os(INSIDE).is_some() {
+        PAUSE_THERE
+    } else {
+        PAUSE
+    };
+    let limit = here(limit);
     loop {
         let last = match look()? {
             Ok(found) => return Ok(found),

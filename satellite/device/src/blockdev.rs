@@ -64,11 +64,7 @@ pub fn discard_chunk(fd: impl AsFd) -> io::Result<u64> {
 #[derive(Debug)]
 pub struct Claim(File);
 
-/// Claims a device; `None`: it is mounted, or part of another device. Everything written to it is on its server
-/// then. Waits for that, as long as it takes.
-///
-/// The claim keeps mounts away and nobody who just opens the device: what such a process writes while that is waited for, and
-/// leaves in the cache when it closes the device, is written out by the next turn.
+/// Claims a device; `None`: it is mounted, or part of another device.
 pub fn claim(path: &Path) -> io::Result<Option<Claim>> {
     let opened = OpenOptions::new()
         .read(true)
@@ -78,11 +74,6 @@ pub fn claim(path: &Path) -> io::Result<Option<Claim>> {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => return Ok(None),
         other => other?,
     };
-    until_little_is_left(|| {
-        let begun = Instant::now();
-        file.sync_all()?;
-        Ok(begun.elapsed())
-    })?;
     Ok(Some(Claim(file)))
 }
 
@@ -97,6 +88,18 @@ fn until_little_is_left(mut write_out: impl FnMut() -> io::Result<Duration>) -> 
 }
 
 impl Claim {
+    /// Waits until everything written to the device is on its server, as long as that takes. Fails when it is cut off meanwhile.
+    ///
+    /// The claim keeps mounts away and nobody who just opens the device: what such a process writes while that is waited for, and
+    /// leaves in the cache when it closes the device, is written out by the next turn.
+    pub fn write_out(&self) -> io::Result<()> {
+        until_little_is_left(|| {
+            let begun = Instant::now();
+            self.0.sync_all()?;
+            Ok(begun.elapsed())
+        })
+    }
+
     /// Gives it back.
     pub fn release(self) {
         drop(self.0);

@@ -74,6 +74,23 @@ pub enum NbdError {
     },
 }
 
+/// How long a device waits for its server, in whole seconds. A request that waits already keeps what it began with.
+#[derive(Clone, Copy, Debug)]
+pub struct Waits {
+    /// A request that is not answered for this long is given to another socket, and its own is not used any more.
+    pub timeout: Duration,
+    /// How long requests wait for new sockets when all are lost.
+    pub patience: Duration,
+}
+
+impl Waits {
+    fn attributes(self) -> Attributes {
+        Attributes::default()
+            .u64(TIMEOUT, self.timeout.as_secs())
+            .u64(DEAD_TIMEOUT, self.patience.as_secs())
+    }
+}
+
 /// What a new device is to be.
 #[derive(Clone, Debug)]
 pub struct NewDevice<'a> {
@@ -83,10 +100,8 @@ pub struct NewDevice<'a> {
     pub block_size: u64,
     /// The transmission flags that the server named.
     pub flags: u16,
-    /// A request that is not answered for this long is given to another socket, and its own is not used any more.
-    pub timeout: Duration,
-    /// How long requests wait for new sockets when all are lost.
-    pub patience: Duration,
+    /// See [`Waits`].
+    pub waits: Waits,
     /// Whose it is.
     pub backend: &'a str,
 }
@@ -131,12 +146,12 @@ impl Control {
 
     /// Makes a device on any free number. Returns the number.
     pub fn connect(&mut self, device: &NewDevice<'_>, sockets: &[BorrowedFd<'_>]) -> Result<u32, NbdError> {
-        let attributes = Attributes::default()
+        let attributes = device
+            .waits
+            .attributes()
             .u64(SIZE, device.size)
             .u64(BLOCK_SIZE, device.block_size)
             .u64(SERVER_FLAGS, u64::from(device.flags))
-            .u64(TIMEOUT, device.timeout.as_secs())
-            .u64(DEAD_TIMEOUT, device.patience.as_secs())
             .text(BACKEND, device.backend)
             .nested(SOCKETS, &list(sockets));
         let refused = |source| NbdError::Refused {
@@ -156,8 +171,10 @@ impl Control {
         index: u32,
         backend: &str,
         sockets: &[BorrowedFd<'_>],
+        waits: Waits,
     ) -> Result<(), NbdError> {
-        let attributes = Attributes::default()
+        let attributes = waits
+            .attributes()
             .u32(INDEX, index)
             .text(BACKEND, backend)
             .nested(SOCKETS, &list(sockets));
@@ -171,9 +188,13 @@ impl Control {
             .map(drop)
     }
 
-    /// Gives a device another size. Waits until no request is under way; its users may go on meanwhile.
-    pub fn set_size(&mut self, index: u32, size: u64, backend: &str) -> Result<(), NbdError> {
-        let attributes = Attributes::default()
+    /// Gives a device another size, and `then` other times to wait.
+    ///
+    /// Newer kernels (6.12, not 6.1) first wait until no request is under way, and meanwhile take no command for any nbd device of the
+    /// machine: a device that loses its sockets then gets no new ones, and this lasts until its patience ends.
+    pub fn set_size(&mut self, index: u32, size: u64, backend: &str, then: Waits) -> Result<(), NbdError> {
+        let attributes = then
+            .attributes()
             .u32(INDEX, index)
             .u64(SIZE, size)
             .text(BACKEND, backend);
@@ -218,6 +239,13 @@ pub struct DeadLinks {
 }
 
 impl DeadLinks {
+    /// Whether this process would hear of any: the kernel takes commands from every network namespace, and tells only the machine's own.
+    pub fn are_heard() -> bool {
+        // The first of these is in each namespace, the second only in that one.
+        let has = |setting| Path::new("/proc/sys/net/core").join(setting).exists();
+        !has("somaxconn") || has("netdev_max_backlog")
+    }
+
     /// Listens from now on; each [`DeadLinks::wait`] waits at most this long.
     pub fn listen(wait: Duration) -> Result<Self, NbdError> {
         let Control { socket } = Control::open()?;

@@ -86,7 +86,7 @@ pub struct Connected {
 #[derive(Debug)]
 pub enum Ending {
     /// When nobody uses it, and everything written to it is with its engine. An nbd or ublk device goes only with the
-    /// claim that [`Devices::write_out`] gave.
+    /// claim that [`Devices::claim`] gave.
     InOrder(Option<Claim>),
     /// The engine is gone for good: what is still open fails with I/O errors.
     ByForce,
@@ -123,9 +123,8 @@ pub trait Devices: Send + Sync + std::fmt::Debug {
     /// such devices here.
     fn links(&self) -> Option<broadcast::Receiver<u32>>;
 
-    /// Claims the volume's nbd or ublk device, if there is one, and waits until everything written to it is with an
-    /// engine: for as long as that takes, and be it the next one. Fails when the device is cut off meanwhile.
-    fn write_out(&self, volume: VolumeId) -> Result<Option<Claim>, DeviceError>;
+    /// Claims the volume's nbd or ublk device, if there is one.
+    fn claim(&self, volume: VolumeId) -> Result<Option<Claim>, DeviceError>;
 
     /// Takes name, device and mount away.
     fn take_down(&self, volume: VolumeId, name: &str, how: Ending) -> Result<(), DeviceError>;

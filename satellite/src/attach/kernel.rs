@@ -326,10 +326,10 @@ impl Devices for KernelDevices {
         Ok(())
     }
 
-    fn write_out(&self, volume: VolumeId) -> Result<Option<Claim>, DeviceError> {
-        match self.nbd.write_out(volume)? {
+    fn claim(&self, volume: VolumeId) -> Result<Option<Claim>, DeviceError> {
+        match self.nbd.claim(volume)? {
             Some(claim) => Ok(Some(claim)),
-            None => self.ublk.write_out(volume),
+            None => self.ublk.claim(volume),
         }
     }
 

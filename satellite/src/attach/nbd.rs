@@ -18,7 +18,7 @@ use std::time::Duration;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
 use stor_device::blockdev::Claim;
-use stor_device::nbddev::{self, Control, DeadLinks, Device, NbdError, NewDevice};
+use stor_device::nbddev::{self, Control, DeadLinks, Device, NbdError, NewDevice, Waits};
 use stor_replication::ids::VolumeId;
 use stor_replication::range::SECTOR;
 use stor_transport::nbd::client::Client;
@@ -28,18 +28,33 @@ use uuid::Uuid;
 use super::device::{ALL_NBD, Connected, DeviceError, Ending, Wish};
 use super::users::{self, users};
 use crate::agent::state_dir::Paths;
+use crate::failure;
 
 /// Connections of a device. An engine has one thread; more than these only cost.
 const CONNECTIONS: usize = 4;
 
-/// A request that is unanswered for this long is sent on another connection, and so are those that were under way to
-/// an engine that died. A short time lets I/O go on soon after a crash; an engine that is slow beyond it costs a
-/// new connection, and nothing else.
-const REQUEST: Duration = Duration::from_secs(5);
+/// How long a device waits.
+const WAITS: Waits = Waits {
+    // Also for what was under way to an engine that died: a short time lets I/O go on soon after a crash. An engine that is slow
+    // beyond it costs a new connection, and is asked the same again.
+    timeout: Duration::from_secs(5),
+    // In effect until somebody does something about it. The kernel wants an end.
+    patience: Duration::from_hours(30 * 24),
+};
 
-/// How long a device without an engine keeps what is written to it, before it fails: in effect until somebody
-/// does something about it. The kernel wants an end.
-const PATIENCE: Duration = Duration::from_hours(30 * 24);
+/// The same for the moment in which it grows, and can't be given connections ([`Control::set_size`]).
+const WAITS_GROWING: Waits = Waits {
+    // Three times as long as an engine waits for a replica that hangs.
+    timeout: Duration::from_secs(30),
+    // Should the engine die in that moment, this device's requests fail. Otherwise all nbd devices would hang until the next boot.
+    patience: Duration::from_secs(30),
+};
+
+/// Transmission flag of NBD.
+const READ_ONLY: u16 = 1 << 1;
+/// Another one, which the kernel is not told of: it would ask for 4 GiB of zeroes at once, which a thin pool has to write, give up
+/// after [`WAITS`], and ask again for ever. Without it, it sends zeroes like other data.
+const WRITE_ZEROES: u16 = 1 << 6;
 
 /// For each step of a negotiation with an engine.
 const NEGOTIATION: Duration = Duration::from_secs(5);
@@ -65,7 +80,12 @@ fn failed(error: &NbdError) -> DeviceError {
 /// What this node lacks for these devices; `None`: nothing.
 pub(super) fn remedy() -> Option<String> {
     match Control::open() {
-        Ok(_) => None,
+        Ok(_) if DeadLinks::are_heard() => None,
+        Ok(_) => Some(
+            "run the satellite in the machine's own network (a container: --network host): only there does the kernel tell of nbd \
+             connections that are lost"
+                .to_owned(),
+        ),
         Err(NbdError::Absent) => Some(
             "load the kernel module nbd (`modprobe nbd`; at every boot: `echo nbd >/etc/modules-load.d/stor.conf`), \
              in a container on its host, and start the container with --network host; a kernel without it was built \
@@ -147,24 +167,12 @@ impl NbdDevices {
         unlink: &dyn Fn(&Path) -> Result<(), DeviceError>,
     ) -> Result<Connected, DeviceError> {
         let backend = self.backend(volume);
-        let path = self.paths.nbd_socket(volume);
-        let mut flags = 0;
-        let mut sockets = Vec::new();
-        for _ in 0..CONNECTIONS {
-            let (socket, told) = negotiate(&path, wish).map_err(|error| {
-                DeviceError::Failed(format!(
-                    "cannot connect to the engine on {}: {error}",
-                    path.display()
-                ))
-            })?;
-            flags = told;
-            sockets.push(socket);
-        }
+        let (sockets, flags) = self.dial(volume, &wish.name, |client| is_as_wished(client, wish))?;
         let sockets: Vec<_> = sockets.iter().map(OwnedFd::as_fd).collect();
         let mut control = Control::open().map_err(|error| failed(&error))?;
         let mut index = None;
         if let Some(device) = self.find(volume)?.first() {
-            match control.reconnect(device.index, &backend, &sockets) {
+            match control.reconnect(device.index, &backend, &sockets, WAITS) {
                 Ok(()) => index = Some(device.index),
                 // It was taken down, and somebody still has it open. It is not to be revived.
                 Err(error) => {
@@ -177,8 +185,7 @@ impl NbdDevices {
             size: wish.size,
             block_size: SECTOR,
             flags,
-            timeout: REQUEST,
-            patience: PATIENCE,
+            waits: WAITS,
             backend: &backend,
         };
         let index = match index {
@@ -207,24 +214,64 @@ impl NbdDevices {
         })
     }
 
-    /// Gives the volume's device another size, if it has one.
+    /// Connections to the volume's engine, each after `check`, and the transmission flags for the kernel.
+    fn dial(
+        &self,
+        volume: VolumeId,
+        export: &str,
+        check: impl Fn(&mut Client<UnixStream>) -> io::Result<()>,
+    ) -> Result<(Vec<OwnedFd>, u16), DeviceError> {
+        let path = self.paths.nbd_socket(volume);
+        let mut flags = 0;
+        let mut one = || {
+            let mut client = negotiate(&path, export)?;
+            check(&mut client)?;
+            flags = client.flags() & !WRITE_ZEROES;
+            let socket = OwnedFd::from(client.into_stream());
+            // The kernel would take a quiet connection for a dead one.
+            set_socket_timeout(&socket, Timeout::Send, None)?;
+            set_socket_timeout(&socket, Timeout::Recv, None)?;
+            Ok(socket)
+        };
+        let sockets: io::Result<_> = (0..CONNECTIONS).map(|_| one()).collect();
+        let sockets = sockets.map_err(|error| {
+            DeviceError::Failed(format!(
+                "cannot connect to the engine on {}: {error}",
+                path.display()
+            ))
+        })?;
+        Ok((sockets, flags))
+    }
+
+    /// Gives the volume's device another size, if it has one: only right after its engine has answered a flush, and with all of its
+    /// connections alive.
     pub(super) fn resize(&self, volume: VolumeId, size: u64) -> Result<(), DeviceError> {
-        for device in self.find(volume)? {
-            Control::open()
-                .and_then(|mut control| control.set_size(device.index, size, &device.backend))
+        for Device { index, backend, .. } in self.find(volume)? {
+            failure::point("nbd-to-grow");
+            let mut control = Control::open().map_err(|error| failed(&error))?;
+            let (sockets, _) = self.dial(volume, "", |client| client.flush().map_err(io::Error::other))?;
+            let sockets: Vec<_> = sockets.iter().map(OwnedFd::as_fd).collect();
+            let grown = control
+                .reconnect(index, &backend, &sockets, WAITS_GROWING)
+                .and_then(|()| {
+                    failure::point("nbd-growing");
+                    control.set_size(index, size, &backend, WAITS)
+                });
+            grown
+                .or_else(|error| control.reconnect(index, &backend, &[], WAITS).and(Err(error)))
                 .map_err(|error| failed(&error))?;
         }
         Ok(())
     }
 
-    /// See [`super::device::Devices::write_out`].
-    pub(super) fn write_out(&self, volume: VolumeId) -> Result<Option<Claim>, DeviceError> {
+    /// See [`super::device::Devices::claim`].
+    pub(super) fn claim(&self, volume: VolumeId) -> Result<Option<Claim>, DeviceError> {
         let Some(device) = self.find(volume)?.into_iter().next() else {
             return Ok(None);
         };
         let path = device.path();
         nbddev::make_node(device.index, &path).map_err(|error| failed(&error))?;
-        users::write_out(&format!("nbd{}", device.index), &path).map(Some)
+        users::claim(&format!("nbd{}", device.index), &path).map(Some)
     }
 
     /// Takes the volume's devices down. `unlink` takes away the names of a node, before its device goes: nothing
@@ -258,9 +305,8 @@ impl NbdDevices {
     }
 }
 
-/// A connection to an engine on which requests may follow, and the transmission flags.
-fn negotiate(path: &Path, wish: &Wish) -> io::Result<(OwnedFd, u16)> {
-    const READ_ONLY: u16 = 1 << 1;
+/// A connection to an engine on which requests may follow. An empty name is that of whatever it serves.
+fn negotiate(path: &Path, export: &str) -> io::Result<Client<UnixStream>> {
     let socket = socket_with(
         AddressFamily::UNIX,
         SocketType::STREAM,
@@ -271,7 +317,10 @@ fn negotiate(path: &Path, wish: &Wish) -> io::Result<(OwnedFd, u16)> {
     set_socket_timeout(&socket, Timeout::Send, Some(NEGOTIATION))?;
     set_socket_timeout(&socket, Timeout::Recv, Some(NEGOTIATION))?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
-    let client = Client::negotiate(UnixStream::from(socket), &wish.name)?;
+    Client::negotiate(UnixStream::from(socket), export)
+}
+
+fn is_as_wished(client: &Client<UnixStream>, wish: &Wish) -> io::Result<()> {
     let (size, flags) = (client.size(), client.flags());
     if size != wish.size || (flags & READ_ONLY != 0) != wish.read_only {
         return Err(io::Error::other(format!(
@@ -280,11 +329,7 @@ fn negotiate(path: &Path, wish: &Wish) -> io::Result<(OwnedFd, u16)> {
             if wish.read_only { " read-only" } else { "" }
         )));
     }
-    let socket = OwnedFd::from(client.into_stream());
-    // The kernel would take a quiet connection for a dead one.
-    set_socket_timeout(&socket, Timeout::Send, None)?;
-    set_socket_timeout(&socket, Timeout::Recv, None)?;
-    Ok((socket, flags))
+    Ok(())
 }
 
 /// Passes notices on as long as anybody could want them.

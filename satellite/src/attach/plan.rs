@@ -137,6 +137,8 @@ pub struct Facts {
     pub free: bool,
     /// The engine answers I/O at this moment, be it with errors, and is not only known to have begun.
     pub ready: bool,
+    /// The device was taken from its users by force, and is there only because they have not let go.
+    pub cut_off: bool,
     /// Last epoch whose engine had that connection or that nbd or ublk device, if any had.
     pub connection_epoch: Option<Epoch>,
     /// Number of the node's attachment.
@@ -319,6 +321,8 @@ fn fits(facts: &Facts, access: Access, row: &VolumeRow) -> bool {
         (Device::None, true) | (_, false) => false,
         // It was attached in another way since: no engine would answer its I/O, or not all of it.
         (_, true) if !attached_so => false,
+        // Its users have lost writes. Not every kernel refuses to connect it again.
+        (_, true) if facts.cut_off => false,
         // Others were meant to write all the time.
         //= docs/replication.md#H6
         (_, true) if facts.device_of == Some(facts.attachment) => true,

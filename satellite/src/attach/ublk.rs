@@ -301,8 +301,8 @@ impl UblkDevices {
         Ok(())
     }
 
-    /// See [`super::device::Devices::write_out`].
-    pub(super) fn write_out(&self, volume: VolumeId) -> Result<Option<Claim>, DeviceError> {
+    /// See [`super::device::Devices::claim`].
+    pub(super) fn claim(&self, volume: VolumeId) -> Result<Option<Claim>, DeviceError> {
         let Some(device) = self.devices(volume)?.into_iter().next() else {
             return Ok(None);
         };
@@ -313,7 +313,7 @@ impl UblkDevices {
             State::Waiting => Err(waits(&path)),
             State::Live => {
                 ublk::make_block_node(device.index).map_err(|error| failed(&error))?;
-                users::write_out(&format!("ublkb{}", device.index), &path).map(Some)
+                users::claim(&format!("ublkb{}", device.index), &path).map(Some)
             }
         }
     }

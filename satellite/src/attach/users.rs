@@ -11,15 +11,14 @@ use super::device::{DeviceError, Ending};
 /// The most users of a device that are named.
 const NAMED: usize = 4;
 
-/// Claims the device `name` of the kernel, whose node is `path`, and waits until what was written to it is with its
-/// engine.
-pub(super) fn write_out(name: &str, path: &Path) -> Result<Claim, DeviceError> {
+/// Claims the device `name` of the kernel, whose node is `path`.
+pub(super) fn claim(name: &str, path: &Path) -> Result<Claim, DeviceError> {
     let busy = || DeviceError::Busy(users(name, path));
     if !processes(name).is_empty() {
         return Err(busy());
     }
     let claimed = blockdev::claim(path)
-        .map_err(|error| DeviceError::Failed(format!("cannot write out {}: {error}", path.display())))?;
+        .map_err(|error| DeviceError::Failed(format!("cannot claim {}: {error}", path.display())))?;
     claimed.ok_or_else(busy)
 }
 

@@ -23,6 +23,7 @@ mod report;
 mod request;
 mod shell;
 mod ublk;
+mod zeroing;
 
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;

@@ -12,6 +12,7 @@ use stor_transport::nbd::{Cookie, Request as BlockStatus};
 
 use super::pace::Pace;
 use super::shell::now;
+use super::zeroing::Zeroing;
 use crate::data::Data;
 
 /// Client requests under way at once; clients' further ones stay in their sockets. Four times the usual
@@ -85,6 +86,8 @@ pub(super) struct Requests {
     guests: usize,
     /// What clients here get in a second.
     pub(super) pace: Pace,
+    /// Parts of clients here that wait for their turn. Those of guests have had theirs on their own node.
+    pub(super) zeroing: Zeroing,
 }
 
 impl Requests {
@@ -111,7 +114,8 @@ impl Requests {
         self.guests > 0 && self.asked.values().any(of_others)
     }
 
-    /// Takes a request in, under one number, or several when it is longer than the engine takes at once.
+    /// Takes a request in, under one number, or several when it is longer than the engine takes at once. Returns those that are
+    /// to be begun now.
     pub(super) fn add(&mut self, asker: Asker, request: Request<Data>) -> Vec<(IoId, Request<Data>)> {
         let parts = cut(request);
         let bytes = if asker.is_guest() {
@@ -139,11 +143,15 @@ impl Requests {
         self.bytes += bytes;
         parts
             .into_iter()
-            .map(|part| {
+            .filter_map(|part| {
                 let io = IoId(self.next);
                 self.next += 1;
                 self.parts.insert(io, number);
-                (io, part)
+                if asker.is_guest() {
+                    Some((io, part))
+                } else {
+                    self.zeroing.admit((io, part))
+                }
             })
             .collect()
     }
@@ -151,6 +159,7 @@ impl Requests {
     /// A part ended; when it was the last, who is to be told what.
     pub(super) fn complete(&mut self, io: IoId, outcome: Outcome) -> Option<(Asker, Outcome)> {
         let number = self.parts.remove(&io)?;
+        self.zeroing.ended(io);
         let asked = self.asked.get_mut(&number)?;
         asked.parts -= 1;
         self.guests -= usize::from(asked.asker.is_guest());

@@ -266,6 +266,9 @@ impl Shell {
             }
             self.resume_ublk();
         }
+        while let Some((io, request)) = self.requests.zeroing.next() {
+            self.step(Event::Submit { io, request });
+        }
         for id in std::mem::take(&mut self.answered) {
             if self
                 .clients
@@ -469,6 +472,9 @@ impl Shell {
                 });
             }
             ToEngine::Stop => {
+                for (io, request) in self.requests.zeroing.rest() {
+                    self.step(Event::Submit { io, request });
+                }
                 self.host.close();
                 self.step(Event::Stop);
             }

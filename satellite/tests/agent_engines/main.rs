@@ -219,7 +219,7 @@ impl Devices for Noted {
         Some(self.links.0.subscribe())
     }
 
-    fn write_out(&self, _: VolumeId) -> Result<Option<Claim>, DeviceError> {
+    fn claim(&self, _: VolumeId) -> Result<Option<Claim>, DeviceError> {
         if *self.busy.lock().unwrap() {
             return Err(DeviceError::Busy("/dev/nbd7: mounted on /data".to_owned()));
         }

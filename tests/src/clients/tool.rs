@@ -1,8 +1,11 @@
 //! Running a client with a deadline.
 
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+
+use crate::wait;
 
 /// What a tool's run came to.
 #[derive(Clone, Debug)]
@@ -15,8 +18,8 @@ pub struct Outcome {
     pub stderr: String,
 }
 
-/// How long any tool may take, seconds: far above what each takes on a busy machine.
-const DEADLINE: &str = "180";
+/// How long any tool may take: far above what each takes on a busy machine.
+const DEADLINE: Duration = Duration::from_mins(3);
 
 /// Exit statuses of `timeout` itself.
 const TIMED_OUT: i32 = 124;
@@ -42,8 +45,9 @@ fn package(program: &str) -> &str {
 pub fn run<A: AsRef<str>>(program: &str, args: &[A]) -> anyhow::Result<Outcome> {
     let args: Vec<&str> = args.iter().map(AsRef::as_ref).collect();
     let line = format!("{program} {}", args.join(" "));
+    let seconds = wait::here(DEADLINE).as_secs().to_string();
     let output = Command::new("timeout")
-        .args(["-k", "5", DEADLINE, program])
+        .args(["-k", "5", &seconds, program])
         .args(&args)
         .output()
         .with_context(|| format!("running `timeout` (package coreutils) for {line}"))?;
@@ -54,7 +58,7 @@ pub fn run<A: AsRef<str>>(program: &str, args: &[A]) -> anyhow::Result<Outcome> 
                 package(program)
             )
         }
-        Some(TIMED_OUT | KILLED) => bail!("not done after {DEADLINE} s: {line}"),
+        Some(TIMED_OUT | KILLED) => bail!("not done after {seconds} s: {line}"),
         _ => {}
     }
     Ok(Outcome {

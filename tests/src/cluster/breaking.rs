@@ -10,6 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use stor_api::objects::NodeState;
 
 use super::{CLIENT, CONTROLLERS, Cluster, STORAGE, start_quickstart};
+use crate::volume::Volume;
 use crate::{process, wait};
 
 /// A quickstart asked to end takes its devices down first.
@@ -50,6 +51,27 @@ impl Cluster {
         wait::until(wait::LONG, &format!("{name} runs"), || {
             Ok(self.pid(name).is_some())
         })
+    }
+
+    /// Starts a storage node as after a power cut: what its disks had not written is taken for lost.
+    pub fn start_without_cache(&self, node: &str, boot: &str) -> anyhow::Result<()> {
+        self.start_one(node, &[("STOR_TEST_CACHE_ID", boot)])
+    }
+
+    /// The engine and both replicas, on s1 and s2, end at once, and only the device's users live on. What the replicas of `lost`
+    /// had not flushed is gone, they say.
+    pub fn restart_engine_and_replicas(&self, volume: Volume<'_>, lost: &[&str]) -> anyhow::Result<()> {
+        let engine = volume.engine(CLIENT)?;
+        self.kill(&["s1", "s2"])?;
+        process::kill(engine, &self.dir())?;
+        for node in ["s1", "s2"] {
+            if lost.contains(&node) {
+                self.start_without_cache(node, "after-the-cut")?;
+            } else {
+                self.start_again(&[node])?;
+            }
+        }
+        Ok(())
     }
 
     /// Runs a start script without looking whether its daemon stays.

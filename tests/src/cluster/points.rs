@@ -56,6 +56,29 @@ impl Cluster {
         Ok(fs::rename(path.with_extension("new"), path)?)
     }
 
+    /// Has `begin` lead the node's satellite to a point, and keeps it from going beyond until `meanwhile` is done.
+    pub fn hold_at(
+        &self,
+        node: &str,
+        point: &str,
+        begin: impl FnOnce() -> anyhow::Result<()>,
+        meanwhile: impl FnOnce() -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let file = |end| directory(&self.root).join(format!("{node}.{end}"));
+        fs::write(file("passed"), "")?;
+        fs::write(file("stop"), point)?;
+        let is_there = || {
+            Ok(fs::read_to_string(file("passed"))?
+                .lines()
+                .any(|passed| passed == point))
+        };
+        let done = begin()
+            .and_then(|()| wait::until(wait::LONG, &format!("{node} is at {point}"), is_there))
+            .and_then(|()| meanwhile());
+        fs::remove_file(file("stop"))?;
+        done
+    }
+
     /// Whether the node's satellite has died where it was to; from now on it does not.
     pub fn has_died(&self, node: &str) -> anyhow::Result<bool> {
         let path = directory(&self.root).join(format!("{node}.die"));

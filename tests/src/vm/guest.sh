@@ -70,7 +70,7 @@ ip link set lo up
 export DM_DISABLE_UDEV=1 LVM_SUPPRESS_FD_WARNINGS=1
 if [ -d /etc/lvm ]; then
   cat >/etc/lvm/lvmlocal.conf <<'LVM'
-devices { types = [ "ubd", 16 ] obtain_device_list_from_udev = 0 }
+devices { types = [ "ubd", 16 ] preferred_names = [ "^/dev/vd" ] obtain_device_list_from_udev = 0 }
 activation { udev_sync = 0 udev_rules = 0 }
 LVM
 fi

@@ -26,8 +26,6 @@ const CALM: u32 = 8;
 const SCRATCH: u64 = 8 << 30;
 /// For a whole test.
 const LIMIT: Duration = Duration::from_mins(18);
-/// In an emulated machine everything takes so many times as long.
-const SLOW: u32 = 8;
 
 /// Runs the body of the test named `test` in a virtual machine with `memory` MiB, a file system of disks on `/var/tmp`
 /// and one empty disk for each of `disks` (bytes): `/dev/ubdb`, `/dev/ubdc` and so on. Controllers are calmer there than elsewhere.
@@ -80,7 +78,7 @@ fn run_there(
     vm.run("mkfs.ext4 -q -E nodiscard /dev/ubda && mount /dev/ubda /var/tmp && chmod 1777 /var/tmp")?;
     // A build that is there was hidden by that.
     vm.run("b=$(</run/vm/build); [ -e \"$b/deps\" ] || { mkdir -p \"$b\" && mount -n --bind /run/build \"$b\"; }")?;
-    let times = if kernel.is_emulated() { SLOW } else { 1 };
+    let times = kernel.slowness();
     let mut settings = format!("{INSIDE}={times} {SLOWNESS}={CALM} STOR_TESTS_SKIPPED=/run/vm/skipped");
     for name in [PROGRAMS, EVERY_STEP, SNAPSHOTS] {
         if let Some(value) = env::var_os(name) {
@@ -88,7 +86,7 @@ fn run_there(
         }
     }
     let output = vm.try_within(
-        times * LIMIT,
+        LIMIT,
         &format!(
             "cd / && {settings} exec '{}' --exact '{test}' --include-ignored --nocapture",
             program.display()

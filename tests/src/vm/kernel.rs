@@ -180,9 +180,9 @@ impl Kernel {
         }
     }
 
-    /// Whether everything takes ten times as long with it.
-    pub(super) fn is_emulated(&self) -> bool {
-        self.stock().is_some()
+    /// How many times as long as with user-mode Linux everything may take with it.
+    pub(super) fn slowness(&self) -> u32 {
+        if self.stock().is_some() { 8 } else { 1 }
     }
 
     /// The file of the kernel.
@@ -224,7 +224,7 @@ impl Kernel {
             "/usr/bin/setpriv",
             "/bin/bash",
         ];
-        if self.is_emulated() {
+        if self.stock().is_some() {
             tools.push(EMULATOR);
         }
         let tools: Vec<_> = tools.into_iter().filter(|path| lacks(path)).collect();

@@ -106,6 +106,8 @@ pub struct Vm {
     kernel: Child,
     console: UnixStream,
     jobs: u32,
+    /// Deadlines of commands are so many times as long.
+    slowness: u32,
 }
 
 /// What this machine lacks to run one with the kernel that is used where no other is needed; `None` when it lacks nothing.
@@ -168,6 +170,7 @@ impl Vm {
             kernel,
             console,
             jobs: 0,
+            slowness: setup.kernel.slowness(),
         };
         let start = Instant::now();
         while !vm.root.join("jobs/ready").exists() {
@@ -221,6 +224,7 @@ impl Vm {
 
     /// As [`Vm::try_run`], with a deadline. What is still running then goes on; the machine should be dropped.
     pub fn try_within(&mut self, limit: Duration, script: &str) -> anyhow::Result<Output> {
+        let limit = limit * self.slowness;
         self.jobs += 1;
         let name = self.jobs.to_string();
         let file = |end: &str| self.root.join("jobs").join(format!("{name}.{end}"));

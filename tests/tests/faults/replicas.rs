@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::{AttachmentState, ReplicaState, VolumeState};
-use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
+use stor_tests::cluster::{self, CLIENT, CONTROLLERS, STORAGE};
 use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, skip, wait};
@@ -28,11 +28,6 @@ fn a_replica_that_hangs_is_taken_out_and_comes_back_when_it_goes_on() -> anyhow:
     })
 }
 
-/// Starts a storage node as after a power cut: what its disks had not written is taken for lost.
-fn start_without_cache(cluster: &Cluster, node: &str, boot: &str) -> anyhow::Result<()> {
-    cluster.start_one(node, &[("STOR_TEST_CACHE_ID", boot)])
-}
-
 #[test]
 fn a_replica_that_lost_its_cache_is_not_believed() -> anyhow::Result<()> {
     cluster::with(|cluster| {
@@ -43,7 +38,7 @@ fn a_replica_that_lost_its_cache_is_not_believed() -> anyhow::Result<()> {
             writer.wait_for(200)?;
             // Back at once, so that it need not be missed: only its word says that it lost something.
             cluster.kill(&[node])?;
-            start_without_cache(cluster, node, &format!("boot-{round}"))?;
+            cluster.start_without_cache(node, &format!("boot-{round}"))?;
             writer.wait_for(200)?;
             println!("{node} without its cache: longest wait {:?}", writer.longest());
             volume.wait_in_sync()?;
@@ -156,22 +151,6 @@ fn a_resync_that_is_interrupted_goes_on() -> anyhow::Result<()> {
     })
 }
 
-/// The engine and both replicas end at once, and only the device's users live on. What the replicas of `lost`
-/// had not flushed is gone, they say.
-fn engine_and_replicas_restart(cluster: &Cluster, volume: Volume<'_>, lost: &[&str]) -> anyhow::Result<()> {
-    let engine = volume.engine(CLIENT)?;
-    cluster.kill(&["s1", "s2"])?;
-    process::kill(engine, &cluster.dir())?;
-    for node in ["s1", "s2"] {
-        if lost.contains(&node) {
-            start_without_cache(cluster, node, "after-the-cut")?;
-        } else {
-            cluster.start_again(&[node])?;
-        }
-    }
-    Ok(())
-}
-
 #[test]
 fn of_two_replicas_the_one_that_kept_its_cache_is_believed() -> anyhow::Result<()> {
     cluster::with(|cluster| {
@@ -184,7 +163,7 @@ fn of_two_replicas_the_one_that_kept_its_cache_is_believed() -> anyhow::Result<(
         let medium = volume.medium(&volume.attach(CLIENT, "fuse", false)?)?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         writer.wait_for(300)?;
-        engine_and_replicas_restart(cluster, volume, &["s1"])?;
+        cluster.restart_engine_and_replicas(volume, &["s1"])?;
         writer.wait_for(300)?;
         println!("longest wait {:?}", writer.longest());
         volume.closes_well(CLIENT, &medium, writer.stop()?)
@@ -205,7 +184,7 @@ fn a_device_fails_when_every_replica_lost_its_cache_under_a_living_guest() -> an
         let medium = volume.medium(&volume.attach(CLIENT, "fuse", false)?)?;
         let writer = Writer::start(&medium, OnLoss::End)?;
         writer.wait_for(300)?;
-        engine_and_replicas_restart(cluster, volume, &["s1", "s2"])?;
+        cluster.restart_engine_and_replicas(volume, &["s1", "s2"])?;
         // Every request under way ends with an error, and none is acknowledged.
         let mut history = writer.ended()?;
         // The client hears it first.
@@ -252,7 +231,7 @@ fn a_device_is_there_again_after_a_power_cut_of_everything() -> anyhow::Result<(
         cluster.start_again(&CONTROLLERS)?;
         for node in STORAGE {
             // The files are all there: that what was not flushed is lost is only what the replicas say.
-            start_without_cache(cluster, node, "after-the-cut")?;
+            cluster.start_without_cache(node, "after-the-cut")?;
         }
         cluster.start_again(&[CLIENT])?;
         cluster.wait_healthy()?;

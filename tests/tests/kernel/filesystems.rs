@@ -114,7 +114,8 @@ fn first_choice(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> anyhow
     Ok(attached.device)
 }
 
-fn grow_under_load(
+/// Grows the volume and, where its device follows, the file system on it, while files are written.
+pub(crate) fn grow_under_load(
     driver: Driver,
     cluster: &Cluster,
     volume: Volume<'_>,

@@ -4,13 +4,16 @@
 
 mod device;
 mod filesystems;
+mod growth;
 mod machine;
 mod nbd;
 mod pods;
 mod power;
 mod thin;
 mod thin_full;
+mod thin_left;
 mod thin_life;
 mod thin_mended;
 mod thin_steps;
 mod ublk;
+mod uses;

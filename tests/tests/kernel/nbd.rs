@@ -9,7 +9,7 @@ use std::thread;
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::AttachmentSpec;
-use stor_device::nbddev::{self, Control, Device, NewDevice};
+use stor_device::nbddev::{self, Control, Device, NewDevice, Waits};
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::volume::{self, Volume};
 use stor_tests::{skip, vm, wait};
@@ -17,7 +17,7 @@ use stor_transport::nbd::{Command, REQUEST_BYTES, parse_request, simple};
 use uuid::Uuid;
 
 use crate::device::{self, Driver, run};
-use crate::filesystems;
+use crate::{filesystems, growth, uses};
 
 const MEMORY: u32 = 1536;
 
@@ -129,8 +129,10 @@ impl Foreign {
             block_size: 4096,
             // Nothing but reads and writes.
             flags: 1,
-            timeout: wait::LONG,
-            patience: wait::LONG,
+            waits: Waits {
+                timeout: wait::LONG,
+                patience: wait::LONG,
+            },
             backend,
         };
         let index = Control::open()?.connect(&new, &[kernels.as_fd()])?;
@@ -197,4 +199,15 @@ fn serve(mut kernel: UnixStream) -> anyhow::Result<()> {
 fn an_agent_killed_at_any_step_leaves_one_device_or_none() -> anyhow::Result<()> {
     let test = "nbd::an_agent_killed_at_any_step_leaves_one_device_or_none";
     device::is_one_or_none_wherever_the_agent_dies(Driver::Nbd, test)
+}
+
+#[test]
+fn it_fails_is_zeroed_is_only_read_and_grows_whoever_dies() -> anyhow::Result<()> {
+    Driver::Nbd.with(
+        "nbd::it_fails_is_zeroed_is_only_read_and_grows_whoever_dies",
+        |cluster| {
+            uses::it_fails_is_zeroed_and_only_read(Driver::Nbd, cluster)?;
+            growth::goes_on_whoever_dies(cluster)
+        },
+    )
 }

@@ -84,8 +84,9 @@ fn pull_it(driver: Driver, root: &Path) -> anyhow::Result<()> {
     vm.run_within(
         START,
         &with_env(&format!(
-            "for place in 's1 --device /dev/ubdb --lvm-thin vga/thin' 's2 --device /dev/ubdc --lvm-thin vgb/thin'; do
-                 until storctl pool create thin --node $place; do sleep 1; done
+            "for place in 's1 /dev/ubdb vga' 's2 /dev/ubdc vgb'; do
+                 set -- $place
+                 until storctl pool create thin --node $1 --device $(realpath $2) --lvm-thin $3/thin; do sleep 1; done
              done
              until storctl volume create db 384Mi --replicas 2 --pool thin; do sleep 1; done
              storctl volume attach db --node k1 --transport {}

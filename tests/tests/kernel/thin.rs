@@ -1,6 +1,6 @@
 //! LVM thin pools on disks of the machine's own: made, used, filled up, cut short, given back.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 
@@ -9,6 +9,7 @@ use stor_api::client::{Error, Filter};
 use stor_api::objects::{Pool, PoolSpec, PoolState};
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{self, CLIENT, Cluster, STORAGE};
+use stor_tests::medium::Open;
 use stor_tests::vm::{self, Kernel};
 use stor_tests::volume::Volume;
 use stor_tests::{skip, wait};
@@ -21,16 +22,38 @@ pub(crate) const MIB: u64 = 1 << 20;
 /// The pool of these tests.
 pub(crate) const POOL: &str = "thin";
 /// Node, disk, and what is made of it: all nodes are one machine to LVM.
-pub(crate) const FIRST: Place = Place("s1", "/dev/ubdb", "vga/thin");
-pub(crate) const SECOND: Place = Place("s2", "/dev/ubdc", "vgb/thin");
+pub(crate) const FIRST: Place = Place("s1", Disk::B, "vga/thin");
+pub(crate) const SECOND: Place = Place("s2", Disk::C, "vgb/thin");
 
+/// The empty disks of a machine, in the order in which they were asked for.
 #[derive(Clone, Copy)]
+pub(crate) enum Disk {
+    B,
+    C,
+    D,
+    E,
+}
+
+impl Disk {
+    /// As the kernel names it, and so `disk list`.
+    pub(crate) fn path(self) -> &'static str {
+        let (user_mode, virtio) = match self {
+            Self::B => ("/dev/ubdb", "/dev/vdb"),
+            Self::C => ("/dev/ubdc", "/dev/vdc"),
+            Self::D => ("/dev/ubdd", "/dev/vdd"),
+            Self::E => ("/dev/ubde", "/dev/vde"),
+        };
+        if Path::new(user_mode).is_symlink() {
+            virtio
+        } else {
+            user_mode
+        }
+    }
+}
+
 /// Node, disk, thin pool.
-pub(crate) struct Place(
-    pub(crate) &'static str,
-    pub(crate) &'static str,
-    pub(crate) &'static str,
-);
+#[derive(Clone, Copy)]
+pub(crate) struct Place(pub(crate) &'static str, pub(crate) Disk, pub(crate) &'static str);
 
 impl Place {
     pub(crate) fn group(self) -> &'static str {
@@ -80,6 +103,7 @@ pub(crate) fn disk_is(cluster: &Cluster, path: &str, good: impl Fn(&str) -> bool
 }
 
 pub(crate) fn make(cluster: &Cluster, Place(node, disk, thin): Place) -> anyhow::Result<Pool> {
+    let disk = disk.path();
     disk_is(cluster, disk, str::is_empty)?;
     storctl(
         cluster,
@@ -136,7 +160,7 @@ pub(crate) fn take_away(cluster: &Cluster, volumes: &[&str], places: &[Place]) -
         storctl(cluster, &["pool", "delete", POOL, "--node", node, "--yes"])?;
     }
     for Place(_, disk, _) in places {
-        disk_is(cluster, disk, str::is_empty).context("a disk is not given back")?;
+        disk_is(cluster, disk.path(), str::is_empty).context("a disk is not given back")?;
     }
     let left = run_ok("lvm", &["pvs", "--noheadings"])?;
     ensure!(left.trim().is_empty(), "LVM still has {left}");
@@ -167,7 +191,7 @@ fn checked(cluster: &Cluster, stray: &str) -> anyhow::Result<()> {
 /// A satellite dies between the end of a volume group and that of its disks' labels. When it is back, its disks are others',
 /// though nobody has written over what LVM had written of the pool.
 fn a_disk_in_other_use_outlives_its_pool(cluster: &Cluster) -> anyhow::Result<()> {
-    let disks = ["/dev/ubdd", "/dev/ubde"];
+    let disks = [Disk::D.path(), Disk::E.path()];
     let make = [
         "pool", "create", POOL, "--node", "s3", "--device", disks[0], "--device", disks[1],
     ];
@@ -298,6 +322,18 @@ pub(crate) fn are_equal(volume: Volume<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A satellite finds its volumes active and nothing of them in /dev, as in a new container.
+fn nodes_are_made_without_udev(cluster: &Cluster, volume: Volume<'_>, open: &mut Open) -> anyhow::Result<()> {
+    cluster.kill(&["s1"])?;
+    let links = Path::new("/dev").join(FIRST.group());
+    fs::remove_file(fs::canonicalize(links.join(replica(volume, FIRST)?))?)?;
+    fs::remove_dir_all(links)?;
+    open.write(104 * MIB, &[0x3e; 4096])?;
+    volume.wait_member("s1", false)?;
+    cluster.start_again(&["s1"])?;
+    volume.wait_in_sync().map(drop)
+}
+
 /// A thin volume does not say where it has holes; a copy of it has them all the same.
 fn a_new_replica_takes_what_is_used(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
     storctl(cluster, &["replica", "remove", "db1", "--node", "s2", "--yes"])?;
@@ -316,12 +352,12 @@ fn a_new_replica_takes_what_is_used(cluster: &Cluster, volume: Volume<'_>) -> an
 #[test]
 fn disks_become_pools_in_which_volumes_live() -> anyhow::Result<()> {
     let test = "thin::disks_become_pools_in_which_volumes_live";
-    let prepare = || run_ok("mkfs.ext4", &["-q", "/dev/ubdd"]).map(drop);
+    let prepare = || run_ok("mkfs.ext4", &["-q", Disk::D.path()]).map(drop);
     let disks = [1024, 1024, 300, 300].map(|size| size * MIB);
     with(test, &disks, prepare, |cluster| {
         // A disk with something on it.
-        disk_is(cluster, "/dev/ubdd", |why| !why.is_empty())?;
-        let taken = ["pool", "create", POOL, "--node", "s3", "--device", "/dev/ubdd"];
+        disk_is(cluster, Disk::D.path(), |why| !why.is_empty())?;
+        let taken = ["pool", "create", POOL, "--node", "s3", "--device", Disk::D.path()];
         let (status, _, complained) = cluster.storctl(&taken)?;
         ensure!(
             status == 4 && complained.contains("--wipe"),
@@ -331,10 +367,10 @@ fn disks_become_pools_in_which_volumes_live() -> anyhow::Result<()> {
         let (status, ..) = cluster.storctl(&[&taken[..], &["--wipe"]].concat())?;
         ensure!(status != 0, "a disk is wiped without being asked about");
         storctl(cluster, &[&taken[..], &["--wipe", "--yes"]].concat())?;
-        ensure!(pool(cluster, "s3")?.devices == ["/dev/ubdd"]);
+        ensure!(pool(cluster, "s3")?.devices == [Disk::D.path()]);
         storctl(cluster, &["pool", "delete", POOL, "--node", "s3", "--yes"])?;
         a_disk_in_other_use_outlives_its_pool(cluster)?;
-        thin_steps::each_is_survived(cluster, Place("s3", "/dev/ubde", "vgc/thin"))?;
+        thin_steps::each_is_survived(cluster, Place("s3", Disk::E, "vgc/thin"))?;
 
         make(cluster, FIRST)?;
         make(cluster, SECOND)?;
@@ -374,6 +410,7 @@ fn disks_become_pools_in_which_volumes_live() -> anyhow::Result<()> {
         run_ok("lvm", &["vgchange", "-an", FIRST.group()])?;
         cluster.start_again(&["s1"])?;
         volume.wait_in_sync()?;
+        nodes_are_made_without_udev(cluster, volume, &mut open)?;
         open.write(101 * MIB, &written)?;
         open.flush()?;
         thin_mended::what_waits_goes_on(cluster, volume, &mut open)?;

@@ -14,7 +14,7 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 
 use crate::thin::{
-    FIRST, MIB, POOL, Place, SECOND, are_equal, create, make, pool, replica, storctl, take_away, with,
+    Disk, FIRST, MIB, POOL, Place, SECOND, are_equal, create, make, pool, replica, storctl, take_away, with,
 };
 
 /// A thin pool made by hand, with the least metadata that there can be.
@@ -136,7 +136,7 @@ fn a_pool_that_fills_up_says_so_and_loses_its_replica_until_there_is_room() -> a
             is_refused(cluster, "is full")?;
             let waiting = waits_for_room(only, single)?;
             // Room, made by hand as an administrator would.
-            run_ok("lvm", &["vgextend", "-y", group, "/dev/ubdd"])?;
+            run_ok("lvm", &["vgextend", "-y", group, Disk::D.path()])?;
             run_ok("lvm", &["lvextend", "-l", "+100%FREE", FIRST.2])?;
             let written = waiting.join();
             let mut single = written.map_err(|_| anyhow::anyhow!("the writer panicked"))??;
@@ -191,7 +191,10 @@ fn a_further_disk_is_no_lost_cache(cluster: &Cluster, only: &mut Open) -> anyhow
 /// A pool that was there is taken with consent. Its metadata fills up until the kernel makes it read-only, and has room again.
 fn metadata_fills_up(cluster: &Cluster) -> anyhow::Result<()> {
     let thin = format!("{BY_HAND}/pool");
-    run_ok("lvm", &["vgcreate", "-q", "-y", "-s", "1M", BY_HAND, "/dev/ubde"])?;
+    run_ok(
+        "lvm",
+        &["vgcreate", "-q", "-y", "-s", "1M", BY_HAND, Disk::E.path()],
+    )?;
     let make = [
         "lvcreate",
         "-q",
@@ -285,7 +288,7 @@ fn metadata_fills_up(cluster: &Cluster) -> anyhow::Result<()> {
     volume.wait_in_sync()?;
     let name = format!(
         "/dev/{BY_HAND}/{}",
-        replica(volume, Place("s3", "/dev/ubde", BY_HAND))?
+        replica(volume, Place("s3", Disk::E, BY_HAND))?
     );
     let mut back = [0; 4096];
     File::open(name)?.read_exact_at(&mut back, 4 * MIB)?;
@@ -304,7 +307,7 @@ fn metadata_fills_up(cluster: &Cluster) -> anyhow::Result<()> {
         Ok(if gone { Ok(()) } else { Err(left) })
     })?;
     run_ok("lvm", &["vgremove", "-q", "-y", "-ff", BY_HAND])?;
-    run_ok("lvm", &["pvremove", "-q", "-y", "/dev/ubde"]).map(drop)
+    run_ok("lvm", &["pvremove", "-q", "-y", Disk::E.path()]).map(drop)
 }
 
 /// Blocks of the pool's metadata in use, and all, as the kernel says.

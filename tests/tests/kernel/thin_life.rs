@@ -14,7 +14,8 @@ use stor_tests::vm::SNAPSHOTS;
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use crate::device::of;
+use crate::device::{Driver, of};
+use crate::filesystems::grow_under_load;
 use crate::thin::{FIRST, MIB, SECOND, are_equal, create, make, storctl, take_away, used, with};
 
 /// Of each file that is written.
@@ -232,12 +233,8 @@ fn it_grows_and_gives_space_back(
     second: &Path,
 ) -> anyhow::Result<()> {
     let tree = disk.tree().to_str().context("a path")?;
-    storctl(cluster, &["volume", "resize", "db1", "192Mi"])?;
-    wait::until(wait::LONG, "the device grows", || {
-        let size: u64 = run_ok("blockdev", &["--getsize64", device])?.trim().parse()?;
-        Ok(size == 192 * MIB)
-    })?;
-    run_ok("resize2fs", &[device])?;
+    let volume = Volume::of(cluster, "db1");
+    grow_under_load(Driver::Nbd, cluster, volume, disk, Kind::Ext4, device, 192 * MIB)?;
     let listed = || {
         let db1 = cluster.run(cluster.client().volume("db1"))?;
         anyhow::Ok(

@@ -27,6 +27,7 @@ type Operation<'a> = (&'a [&'a str], Look);
 
 /// Makes a pool of the disk, uses it, and gives it back.
 pub(crate) fn each_is_survived(cluster: &Cluster, Place(_, disk, thin): Place) -> anyhow::Result<()> {
+    let disk = disk.path();
     let make = [
         "pool",
         "create",

@@ -10,7 +10,7 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 
 use crate::device::{self, Driver};
-use crate::filesystems;
+use crate::{filesystems, uses};
 
 /// An agent that was killed in the midst of taking a device down leaves it so.
 #[test]
@@ -65,4 +65,11 @@ fn it_goes_on_without_an_error_when_engine_and_agent_are_killed() -> anyhow::Res
 fn an_agent_killed_at_any_step_leaves_one_device_or_none() -> anyhow::Result<()> {
     let test = "ublk::an_agent_killed_at_any_step_leaves_one_device_or_none";
     device::is_one_or_none_wherever_the_agent_dies(Driver::Ublk, test)
+}
+
+#[test]
+fn it_fails_is_zeroed_and_is_only_read() -> anyhow::Result<()> {
+    Driver::Ublk.with("ublk::it_fails_is_zeroed_and_is_only_read", |cluster| {
+        uses::it_fails_is_zeroed_and_only_read(Driver::Ublk, cluster)
+    })
 }

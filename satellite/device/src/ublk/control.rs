@@ -24,7 +24,11 @@ const WITH_REQUESTS: Duration = Duration::from_secs(30);
 const DEPTH: u16 = 128;
 /// The longest request.
 const MAX_REQUEST: u32 = 1 << 20;
-/// The longest discard and zeroing.
+/// The longest zeroing: thin pools have to write it, and other requests wait for a place in the queue meanwhile.
+const MAX_ZEROES: u32 = 32 << 20;
+/// The kernel's own "not supported", with which older drivers answer a command that they don't know.
+const ENOTSUPP: i32 = 524;
+/// The longest discard.
 const MAX_DISCARD: u32 = 1 << 30;
 /// Bytes of a sector as the kernel counts.
 const KERNEL_SECTOR: u64 = 512;
@@ -298,7 +302,7 @@ impl Control {
             sectors: new.size / KERNEL_SECTOR,
             discard_granularity: new.block_size,
             max_discard: sectors(MAX_DISCARD),
-            max_zeroes: sectors(MAX_DISCARD),
+            max_zeroes: sectors(MAX_ZEROES),
             discard_segments: 1,
             ..Parameters::default()
         };
@@ -346,7 +350,7 @@ impl Control {
     pub fn delete(&mut self, index: u32) -> Result<(), UblkError> {
         let doing = "delete a ublk device";
         match self.order(doing, DELETE_LATER, index, 0, WITH_REQUESTS) {
-            Err(error) if error.refusal() == Some(libc::EOPNOTSUPP) => {
+            Err(error) if matches!(error.refusal(), Some(libc::EOPNOTSUPP | ENOTSUPP)) => {
                 match self.order(doing, DELETE_DEVICE, index, 0, SOON) {
                     // It is marked as deleted, and goes with its last user.
                     Err(UblkError::NoAnswer { .. }) => Ok(()),

@@ -36,6 +36,19 @@ pub(super) struct Io<P> {
     pub(super) issued: bool,
 }
 
+impl<P> Request<P> {
+    /// The bytes it is about; a flush is about none.
+    pub fn range(&self) -> Option<ByteRange> {
+        match self {
+            Self::Read(range)
+            | Self::Extents(range)
+            | Self::Write { range, .. }
+            | Self::Zero { range, .. } => Some(*range),
+            Self::Flush => None,
+        }
+    }
+}
+
 impl<P> Io<P> {
     /// It changes data, and not all of `required` have it.
     pub(super) fn writes_without(&self, required: u16) -> bool {
@@ -45,13 +58,7 @@ impl<P> Io<P> {
 
     /// Bytes it locks.
     pub(super) fn range(&self) -> Option<ByteRange> {
-        match &self.request {
-            Request::Read(range)
-            | Request::Extents(range)
-            | Request::Write { range, .. }
-            | Request::Zero { range, .. } => Some(*range),
-            Request::Flush => None,
-        }
+        self.request.range()
     }
 
     pub(super) fn is_read(&self) -> bool {

@@ -65,6 +65,7 @@ fn facts(goal: Goal, epoch: u64, used: u64, now: Instant) -> Facts {
         waits: None,
         free: false,
         ready: false,
+        cut_off: false,
         connection_epoch: None,
         attachment: 0,
         device_of: None,

@@ -12,6 +12,7 @@ use super::super::device::{ALL_NBD, Connected, DeviceError, Devices, Found};
 use super::super::plan::Device;
 use super::{DEVICE_IS_SLOW, DeviceDone, VolumeTask, Written};
 use crate::agent::desired::TransportKind;
+use crate::control;
 
 /// Between attempts on a device that is used or fails: people are told within a second of its release.
 const DEVICE_AGAIN: Duration = Duration::from_secs(1);
@@ -52,7 +53,16 @@ impl VolumeTask {
     pub(super) fn write_out(&mut self, now: Instant) {
         let (devices, volume) = (Arc::clone(&self.context.devices), self.volume);
         self.written = Written::UnderWay(now);
-        self.writing.spawn_blocking(move || devices.write_out(volume));
+        // One that has failed refuses everything until the volume is attached anew.
+        let is_taken = self.engine_state() != Some(control::State::Failed);
+        self.writing.spawn_blocking(move || {
+            let claim = devices.claim(volume)?;
+            if is_taken && let Some(claim) = &claim {
+                let failed = |error| DeviceError::Failed(format!("cannot write the device out: {error}"));
+                claim.write_out().map_err(failed)?;
+            }
+            Ok(claim)
+        });
     }
 
     pub(super) fn written_out(&mut self, done: Result<Option<Claim>, DeviceError>) {

@@ -31,13 +31,11 @@ impl VolumeTask {
             connection: self.connection.is_some(),
             waits: self.driver.map(|(transport, _)| transport),
             free: self.free,
-            ready: self
-                .running
-                .as_ref()
-                .and_then(|running| running.report.as_ref())
-                .is_some_and(|report| {
-                    matches!(report.state, control::State::Serving | control::State::Failed)
-                }),
+            ready: matches!(
+                self.engine_state(),
+                Some(control::State::Serving | control::State::Failed)
+            ),
+            cut_off: self.cut_off,
             connection_epoch: self.connection_epoch,
             attachment: self.engine.as_ref().map_or(0, |engine| engine.attachment),
             device_of: self.guest.map(|note| note.attachment),
@@ -65,6 +63,11 @@ impl VolumeTask {
             Wanted::Engine(_) if *self.halt.borrow() => Goal::Halt,
             Wanted::Engine(engine) => Goal::Serve(access(engine)),
         }
+    }
+
+    /// What the engine said of itself last.
+    pub(super) fn engine_state(&self) -> Option<control::State> {
+        Some(self.running.as_ref()?.report.as_ref()?.state)
     }
 
     /// Bytes the engine serves, as it said last.

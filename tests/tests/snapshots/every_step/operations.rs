@@ -150,8 +150,9 @@ pub(super) const OPERATIONS: [Operation; 19] = [
     Operation {
         name: "grow",
         prepare: &[NEW],
-        run: &["volume", "resize", "v", "16Mi", "--no-wait"],
-        over: |cluster| is_well(cluster, "v", 2 * SIZE),
+        // So far that its dirty map needs a further page.
+        run: &["volume", "resize", "v", "33Gi", "--no-wait"],
+        over: |cluster| is_well(cluster, "v", 33 << 30),
         clear: &[GONE],
     },
     Operation {

@@ -30,6 +30,14 @@ fn an_nbd_device_goes_from_one_engine_to_the_next() {
             ("of the epoch before", |f, _| nbd(f, Device::Mounted, 2), spawn),
             ("with an epoch in between", |f, _| nbd(f, Device::Mounted, 1), cut),
             (
+                "cut off, and still mounted",
+                |f, _| {
+                    nbd(f, Device::Mounted, 2);
+                    f.cut_off = true;
+                },
+                cut,
+            ),
+            (
                 "of an epoch nobody knows",
                 |f, _| nbd(f, Device::Mounted, u64::MAX),
                 cut,
