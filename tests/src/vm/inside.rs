@@ -26,6 +26,8 @@ const CALM: u32 = 8;
 const SCRATCH: u64 = 8 << 30;
 /// For a whole test.
 const LIMIT: Duration = Duration::from_mins(18);
+/// For one that tries [`EVERY_STEP`].
+const LIMIT_EVERY_STEP: Duration = Duration::from_hours(1);
 
 /// Runs the body of the test named `test` in a virtual machine with `memory` MiB, a file system of disks on `/var/tmp`
 /// and one empty disk for each of `disks` (bytes): `/dev/ubdb`, `/dev/ubdc` and so on. Controllers are calmer there than elsewhere.
@@ -86,7 +88,7 @@ fn run_there(
         }
     }
     let output = vm.try_within(
-        LIMIT,
+        env::var_os(EVERY_STEP).map_or(LIMIT, |_| LIMIT_EVERY_STEP),
         &format!(
             "cd / && {settings} exec '{}' --exact '{test}' --include-ignored --nocapture",
             program.display()

@@ -1,5 +1,7 @@
 //! Every step of what a satellite does by LVM: it dies between two changes, and what was asked for is done when it is back.
 
+use std::time::Instant;
+
 use anyhow::ensure;
 use stor_api::client::Error;
 use stor_api::objects::{PoolState, SnapshotState, VolumeState};
@@ -16,7 +18,7 @@ const NODE: &str = "s3";
 /// More changes than any operation needs.
 const MOST: usize = 12;
 
-/// All deaths take ten minutes.
+/// All deaths take a quarter of an hour and more.
 fn is_whole() -> bool {
     std::env::var_os(EVERY_STEP).is_some()
 }
@@ -184,6 +186,7 @@ fn at_each_step(cluster: &Cluster, operations: &[Operation<'_>], some: usize) ->
 
 /// Has the satellite die after the nth change; whether there were so many.
 fn dies_in(cluster: &Cluster, operation: Operation<'_>, nth: usize) -> anyhow::Result<bool> {
+    let begun = Instant::now();
     cluster.die_at(NODE, &format!("lvm-changed {nth}"))?;
     let mut died = run(cluster, operation)?;
     if cluster.has_died(NODE)? && !died {
@@ -198,6 +201,12 @@ fn dies_in(cluster: &Cluster, operation: Operation<'_>, nth: usize) -> anyhow::R
     wait::that(wait::LONG, &format!("{command:?} is still done"), || {
         Ok(over(cluster))
     })?;
+    let fate = if died { "died after" } else { "there is no" };
+    println!(
+        "{}: {fate} change {nth}, {:.0?}",
+        command.join(" "),
+        begun.elapsed()
+    );
     Ok(died)
 }
 
