@@ -420,7 +420,7 @@ fn a_replica_that_was_there_once_is_remembered() {
     let mut known = Known::load(&path).unwrap();
     let pool = KnownPool {
         path: "/data".into(),
-        id: Some(Uuid::from_u128(3)),
+        id: Uuid::from_u128(3),
         thin: false,
         disks: Vec::new(),
         revision: 5,
@@ -443,7 +443,7 @@ fn a_replica_that_was_there_once_is_remembered() {
     assert!(known.was_made(volume_id(1), ReplicaId(0)));
     assert!(!known.was_made(volume_id(1), ReplicaId(1)));
     assert!(!known.was_made(volume_id(2), ReplicaId(1)));
-    let id = known.pool("sp01", Path::new("/data")).and_then(|known| known.id);
+    let id = known.pool("sp01", Path::new("/data")).map(|known| known.id);
     assert_eq!(id, Some(Uuid::from_u128(3)));
     assert_eq!(known.pool("sp01", Path::new("/elsewhere")), None);
     // Another pool has its name: that one is to be given up first.

@@ -11,13 +11,13 @@ use super::copies::{Copies, CopyKey, CopyWork, Found};
 use super::thin_copies;
 use crate::pool::backing::{self, Backing, Room};
 use crate::pool::cache::Cache;
-use crate::pool::lvm::ThinError;
 use crate::pool::lvm::cut_short::Mended;
 use crate::pool::lvm::own::OwnSpace;
 use crate::pool::lvm::run::Lvm;
+use crate::pool::lvm::{ThinError, was_refused};
 use crate::pool::orphans::{self, Orphan, Refused, Wanted};
 use crate::pool::probe::Snapshots;
-use crate::pool::{Opener, PoolError, PoolSpec, Usage};
+use crate::pool::{Kind, Opener, PoolError, PoolSpec, Usage};
 
 type Key = (VolumeId, ReplicaId);
 
@@ -276,6 +276,11 @@ impl Keeper {
 
     /// Gives the pool back, or goes on with that where it was cut short.
     pub fn retire(&mut self, spec: &PoolSpec, opener: &Opener) -> Result<(), Kept> {
+        if let Kind::Thin(thin) = &spec.kind
+            && was_refused(thin, &self.lvm, opener).map_err(|error| Kept::by(&error.into()))?
+        {
+            return Ok(());
+        }
         let spec = &spec.leaving();
         let pool = match self.pool.take() {
             Some(pool) => pool,

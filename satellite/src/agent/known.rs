@@ -27,8 +27,8 @@ const VERSION: u32 = 1;
 pub struct KnownPool {
     /// The directory.
     pub path: PathBuf,
-    /// Id of its marker; none while it is being made of disks.
-    pub id: Option<Uuid>,
+    /// Id of its marker; nil while it is being made of disks, which earlier versions can read too.
+    pub id: Uuid,
     /// It is an LVM thin pool, and the path is `/dev/VG/POOL`.
     #[serde(default)]
     pub thin: bool,
@@ -55,7 +55,7 @@ impl KnownPool {
         };
         Self {
             path: spec.path.clone(),
-            id: None,
+            id: Uuid::nil(),
             thin,
             disks,
             revision,

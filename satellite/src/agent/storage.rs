@@ -210,7 +210,7 @@ impl Storage {
         slot.again = false;
         let known = self.known.pool(name, &slot.spec.path);
         let opener = Opener {
-            known: known.and_then(|known| known.id),
+            known: known.map(|known| known.id).filter(|id| !id.is_nil()),
             cache: known.and_then(|known| known.cache.clone()),
             ..opener
         };
@@ -399,7 +399,7 @@ impl Storage {
         report: &PoolReport,
     ) -> Result<(), KnownError> {
         let found = KnownPool {
-            id: Some(report.id),
+            id: report.id,
             cache: report.concluded.clone(),
             ..KnownPool::asked(spec, revision)
         };

@@ -243,25 +243,42 @@ impl NbdDevices {
         Ok((sockets, flags))
     }
 
-    /// Gives the volume's device another size, if it has one: only right after its engine has answered a flush, and with all of its
-    /// connections alive.
+    /// Gives the volume's device another size, if it has one.
     pub(super) fn resize(&self, volume: VolumeId, size: u64) -> Result<(), DeviceError> {
-        for Device { index, backend, .. } in self.find(volume)? {
+        for device in self.find(volume)? {
             failure::point("nbd-to-grow");
             let mut control = Control::open().map_err(|error| failed(&error))?;
-            let (sockets, _) = self.dial(volume, "", |client| client.flush().map_err(io::Error::other))?;
-            let sockets: Vec<_> = sockets.iter().map(OwnedFd::as_fd).collect();
-            let grown = control
-                .reconnect(index, &backend, &sockets, WAITS_GROWING)
-                .and_then(|()| {
-                    failure::point("nbd-growing");
-                    control.set_size(index, size, &backend, WAITS)
-                });
-            grown
-                .or_else(|error| control.reconnect(index, &backend, &[], WAITS).and(Err(error)))
-                .map_err(|error| failed(&error))?;
+            let grown = self.grow(volume, &mut control, &device, size);
+            if grown.is_err() {
+                control
+                    .reconnect(device.index, &device.backend, &[], WAITS)
+                    .map_err(|error| failed(&error))?;
+            }
+            grown?;
         }
         Ok(())
+    }
+
+    /// Only right after the engine has answered a flush, and with all connections alive.
+    fn grow(
+        &self,
+        volume: VolumeId,
+        control: &mut Control,
+        device: &Device,
+        size: u64,
+    ) -> Result<(), DeviceError> {
+        // The second answer shows that the engine has outlived the long patience: no request waits with that.
+        for _ in 0..2 {
+            let (sockets, _) = self.dial(volume, "", |client| client.flush().map_err(io::Error::other))?;
+            let sockets: Vec<_> = sockets.iter().map(OwnedFd::as_fd).collect();
+            control
+                .reconnect(device.index, &device.backend, &sockets, WAITS_GROWING)
+                .map_err(|error| failed(&error))?;
+        }
+        failure::point("nbd-growing");
+        control
+            .set_size(device.index, size, &device.backend, WAITS)
+            .map_err(|error| failed(&error))
     }
 
     /// See [`super::device::Devices::claim`].

@@ -472,9 +472,6 @@ impl Shell {
                 });
             }
             ToEngine::Stop => {
-                for (io, request) in self.requests.zeroing.rest() {
-                    self.step(Event::Submit { io, request });
-                }
                 self.host.close();
                 self.step(Event::Stop);
             }

@@ -2,6 +2,7 @@
 //! replicas as they come, gigabytes of them would be under way, and healthy replicas taken out for answering late.
 //!
 //! So they take turns here. Other requests pass them, unless they overlap: what overlaps is begun in the order in which it came.
+//! What still waits when the engine stops is refused by it, like all that comes then.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -51,11 +52,6 @@ impl Zeroing {
     /// A part has ended, of whatever kind.
     pub(super) fn ended(&mut self, io: IoId) {
         self.begun.remove(&io);
-    }
-
-    /// All that waits, for an engine that is about to take no more.
-    pub(super) fn rest(&mut self) -> VecDeque<Part> {
-        std::mem::take(&mut self.waiting)
     }
 }
 

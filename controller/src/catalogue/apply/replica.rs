@@ -11,18 +11,27 @@ use crate::catalogue::load::{self, integer};
 use crate::catalogue::outcome::{Kind, Object, Outcome, Refused};
 use crate::catalogue::row::{Node, Volume, VolumePhase};
 use crate::catalogue::sql;
-use crate::level::REPLACED_IN_ORDER;
+use crate::level::{DIFFERENCES_KEPT, REPLACED_IN_ORDER};
 
 /// One more copy of a place where two differ makes two that agree, and the next scrub would take them for right, whichever was
 /// copied.
 //= docs/replication.md#C2
-fn no_false_majority(volume: &Volume) -> Done<()> {
+fn no_false_majority(volume: &Volume, level: u32) -> Done<()> {
     let Some(differ) = volume.differing() else {
         return Ok(());
     };
-    let state =
-        format!("gets no further replica, which might be of the wrong copy, while its copies {differ}");
-    let object = Object::new(Kind::Volume, &volume.name);
+    let name = &volume.name;
+    let state = if level >= DIFFERENCES_KEPT {
+        format!("gets no further replica, which might be of the wrong copy, while its copies {differ}")
+    } else {
+        // Word for word as the version before: the audit log keeps refusals.
+        let left = volume.scrub.as_ref().map_or(0, |scrub| scrub.remaining);
+        format!(
+            "has places where its copies differ ({left} in its last scrub), and a further copy of either would count as a proof: say first \
+             whose copy is right (storctl volume scrub {name} --prefer NODE)"
+        )
+    };
+    let object = Object::new(Kind::Volume, name);
     Err(Refused::State { object, state }.into())
 }
 
@@ -74,7 +83,7 @@ impl Apply<'_> {
             None => replaces.is_none(),
         };
         if judges {
-            no_false_majority(&volume)?;
+            no_false_majority(&volume, self.level)?;
         }
         let size = volume.row.size.max(volume.grow_to.unwrap_or(0));
         self.check_placement(size, placement).await?;

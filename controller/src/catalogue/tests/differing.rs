@@ -137,6 +137,7 @@ async fn beside_controllers_of_the_version_before_it_is_decided_as_they_do() {
     let to = crate::level::REPLACED_IN_ORDER;
     c.run(Action::RaiseLevel { to }).await.unwrap();
     ends_leaving(&mut c, mismatch()).await;
+    is_refused(&mut c, &moved, "differ (1 in its last scrub), and a further copy").await;
     begin(&mut c, None).await;
     row(c.run(moved).await);
 }

@@ -5,7 +5,6 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use super::*;
-use crate::pool::Kind;
 use crate::pool::lvm::tests::{LIMIT, Machine, opener, spec, thin};
 use crate::pool::marker::{self, Marker};
 
@@ -74,4 +73,20 @@ fn a_replica_that_can_not_be_removed_keeps_no_other_from_being_served() {
         let done = after_a_start(Work::Delete);
         assert!(done[&stuck].is_err() && done[&other].is_ok(), "{done:?}");
     }
+}
+
+#[test]
+fn a_pool_that_was_refused_goes_at_once_and_takes_no_earlier_one_along() {
+    let (machine, room) = Machine::with_replica();
+    let mut elsewhere = thin();
+    elsewhere.devices[0].path = "/dev/sdc".to_owned();
+    let (spec, mut keeper) = (spec(&elsewhere), Keeper::new(room.lvm));
+    let before = machine.state();
+    keeper.retire(&spec, &opener()).unwrap();
+    assert_eq!(machine.state(), before);
+    machine.has_no_lvm();
+    keeper.retire(&spec, &opener()).unwrap();
+    Keeper::new(machine.room(LIMIT).lvm)
+        .retire(&spec, &opener())
+        .unwrap();
 }

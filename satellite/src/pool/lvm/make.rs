@@ -6,13 +6,17 @@
 //! disks ──► VG (stor.made, stor.making) ──► VG/POOL ──► errorwhenfull ──► VG/POOL (stor.id=…) ──► VG less stor.making
 //! ```
 
+use std::io::ErrorKind;
+
 use uuid::Uuid;
 
 use super::health::{is_whole, missing};
 use super::report::{self, Lv};
 use super::room::{OURS, ThinRoom};
+use super::run::Lvm;
 use super::unmake::Disks;
 use super::{Device, Thin, ThinError};
+use crate::pool::command::CommandError;
 use crate::pool::content::Consent;
 use crate::pool::disk::Disk;
 use crate::pool::identity::Identity;
@@ -72,6 +76,23 @@ pub(super) fn make_if_asked(
         make_pool(room, thin)?;
     }
     Ok(())
+}
+
+/// Whether nothing can have been made of a pool's disks: the node has no LVM, or an earlier pool has its group's name. There is nothing
+/// to give back then, and that earlier one is not this one's to remove.
+pub fn was_refused(thin: &Thin, lvm: &Lvm, opener: &Opener) -> Result<bool, ThinError> {
+    if thin.devices.is_empty() || opener.known.is_some() {
+        return Ok(false);
+    }
+    match report::group(lvm, &thin.group) {
+        Err(CommandError::Start { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(true),
+        Err(error) => Err(error.into()),
+        Ok(Some(group)) if !group.has(MAKING) => match is_on_its_disks(&thin.room(lvm), thin) {
+            Err(ThinError::OnOtherDisks { .. }) => Ok(true),
+            other => other.map(|()| false),
+        },
+        Ok(_) => Ok(false),
+    }
 }
 
 /// Refuses a group that is on none of the disks of which it was to be made.

@@ -39,6 +39,7 @@ use stor_replication::ids::CacheId;
 use uuid::Uuid;
 
 pub use self::error::ThinError;
+pub use self::make::was_refused;
 use self::mapped::{Fill, Mapped};
 use self::report::Lv;
 use self::room::{Pair, Part, ThinRoom, owner};
@@ -71,6 +72,16 @@ pub struct Thin {
     pub adopt: bool,
 }
 
+impl Thin {
+    fn room(&self, lvm: &Lvm) -> ThinRoom {
+        ThinRoom {
+            lvm: lvm.clone(),
+            group: self.group.clone(),
+            pool: self.pool.clone(),
+        }
+    }
+}
+
 /// A disk, as it was seen when it was chosen.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Device {
@@ -90,11 +101,7 @@ pub struct Device {
 
 /// Goes on with giving up a thin pool that was made of disks, wherever that was cut short.
 pub fn give_up_rest(spec: &PoolSpec, thin: &Thin, lvm: &Lvm, opener: &Opener) -> Result<(), ThinError> {
-    let room = ThinRoom {
-        lvm: lvm.clone(),
-        group: thin.group.clone(),
-        pool: thin.pool.clone(),
-    };
+    let room = thin.room(lvm);
     unmake::unmake_rest(&room, spec, thin, opener, unmake::Disks::real())
 }
 
@@ -127,11 +134,7 @@ pub struct ThinPool {
 impl ThinPool {
     /// Checks the thin pool and takes it; makes it where that is asked for and was never done.
     pub fn open(spec: &PoolSpec, thin: &Thin, lvm: &Lvm, opener: &Opener) -> Result<Self, PoolError> {
-        let room = ThinRoom {
-            lvm: lvm.clone(),
-            group: thin.group.clone(),
-            pool: thin.pool.clone(),
-        };
+        let room = thin.room(lvm);
         make::make_if_asked(&room, thin, spec, opener, unmake::Disks::real())?;
         let id = make::take(&room, thin, spec, opener)?;
         let mut pool = Self {

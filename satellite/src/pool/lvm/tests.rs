@@ -49,6 +49,15 @@ impl Machine {
 
     /// Nothing can be asked of LVM any more.
     pub(crate) fn is_silent(&self) {
+        fs::set_permissions(
+            self.directory.path().join("lvm"),
+            fs::Permissions::from_mode(0o644),
+        )
+        .unwrap();
+    }
+
+    /// It is not installed.
+    pub(crate) fn has_no_lvm(&self) {
         fs::remove_file(self.directory.path().join("lvm")).unwrap();
     }
 
@@ -115,7 +124,7 @@ impl Machine {
     }
 
     /// Everything there is, but for the id that is drawn.
-    pub(super) fn state(&self) -> Vec<String> {
+    pub(crate) fn state(&self) -> Vec<String> {
         let mut all = Vec::new();
         for part in ["vg", "pv"] {
             walk(&self.directory.path().join(part), part, &mut all);
