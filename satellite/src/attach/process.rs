@@ -23,6 +23,8 @@ use crate::agent::state_dir::Paths;
 
 /// A log above this size begins anew at the next start of the engine; the one before is kept.
 const LOG_SIZE: u64 = 4 << 20;
+/// See [`record_cut_off`].
+const CUT_OFF: &str = "cut-off";
 
 /// A process: the pid alone may be somebody else's by now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -294,6 +296,25 @@ pub fn used_epoch(paths: &Paths, volume: VolumeId) -> Epoch {
             Epoch(u64::MAX)
         }
     }
+}
+
+/// Notes whether the volume's device was taken from its users by force: the kernel does not tell that to the next agent.
+pub fn record_cut_off(paths: &Paths, volume: VolumeId, is: bool) -> io::Result<()> {
+    let note = paths.engine(volume).join(CUT_OFF);
+    // Not flushed: no device outlives the machine.
+    if is {
+        paths.make_engine(volume).map_err(io::Error::other)?;
+        return fs::write(note, "");
+    }
+    match fs::remove_file(note) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+/// What [`record_cut_off`] noted last.
+pub fn is_cut_off(paths: &Paths, volume: VolumeId) -> bool {
+    paths.engine(volume).join(CUT_OFF).exists()
 }
 
 /// Writes a line of ours into an engine's log, beside its own.

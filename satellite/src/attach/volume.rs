@@ -197,6 +197,7 @@ impl VolumeTask {
         let now = Instant::now();
         let used = process::used_epoch(&context.paths, volume);
         let guest = process::guest_of(&context.paths, volume);
+        let cut_off = process::is_cut_off(&context.paths, volume);
         let dead_links = context.devices.links();
         Self {
             context,
@@ -217,7 +218,7 @@ impl VolumeTask {
             guest,
             device: Device::Unknown,
             device_path: None,
-            cut_off: false,
+            cut_off,
             loop_read_only: None,
             device_size: 0,
             fixed: String::new(),

@@ -109,6 +109,34 @@ async fn it_does_not_outlive_a_take_over_by_another_node() {
     assert_eq!(world.devices.calls(), ["connect", "force down", "connect"]);
 }
 
+/// Its file system has lost writes, and the very next epoch is this node's again.
+#[tokio::test]
+async fn one_that_was_cut_off_is_not_revived_by_the_next_agent() {
+    let mut world = World::new("db", TransportKind::Nbd);
+    world.serve();
+    world.state(EngineState::Serving, 1).await;
+    *world.devices.busy.lock().unwrap() = true;
+    world.volumes.set(&Desired::default());
+    let is_used = |status: &EngineStatus| status.cut_off && status.reason.contains("mounted on /data");
+    until("it is cut off", || world.status().filter(is_used)).await;
+    world.catalogue.taken(NODE, 1);
+    world.restart_agent().await;
+    *world.devices.busy.lock().unwrap() = false;
+    world.serve();
+    let status = world.state(EngineState::Serving, 2).await;
+    assert_eq!(world.devices.calls(), ["connect", "force down", "connect"]);
+    assert!(!status.cut_off);
+    // The new one is not taken for it.
+    *world.catalogue.away.lock().unwrap() = true;
+    world.kill();
+    world.gone().await;
+    world.restart_agent().await;
+    *world.catalogue.away.lock().unwrap() = false;
+    world.serve();
+    world.state(EngineState::Serving, 3).await;
+    assert_eq!(world.devices.calls()[3..], ["connect"]);
+}
+
 #[tokio::test]
 async fn it_goes_when_its_node_gets_the_volume_in_another_way() {
     let mut world = World::new("db", TransportKind::Nbd);

@@ -10,6 +10,7 @@ use stor_device::blockdev::Claim;
 
 use super::super::device::{ALL_NBD, Connected, DeviceError, Devices, Found};
 use super::super::plan::Device;
+use super::super::process;
 use super::{DEVICE_IS_SLOW, DeviceDone, VolumeTask, Written};
 use crate::agent::desired::TransportKind;
 use crate::control;
@@ -175,15 +176,28 @@ impl VolumeTask {
                     self.connection_epoch = Some(running.epoch);
                 }
                 // It was taken down, as it can't be connected again.
-                self.cut_off |= matches!(error, DeviceError::Busy(_));
+                if matches!(error, DeviceError::Busy(_)) {
+                    self.set_cut_off(true);
+                }
                 Some(error)
             }
         };
         if let Some(found) = found {
             self.found_device(found);
         }
-        self.cut_off &= error.is_some();
+        if error.is_none() {
+            self.set_cut_off(false);
+        }
         self.device_failed(error);
+    }
+
+    /// For this agent and the next one.
+    pub(super) fn set_cut_off(&mut self, is: bool) {
+        if std::mem::replace(&mut self.cut_off, is) != is
+            && let Err(error) = process::record_cut_off(&self.context.paths, self.volume, is)
+        {
+            tracing::error!(volume = %self.volume, is, %error, "cannot note whether the device is cut off");
+        }
     }
 
     /// Says why something could not be done with the device, and when it is tried again; or that it was done.
@@ -227,7 +241,10 @@ impl VolumeTask {
         match found {
             Ok(Found::Nbd { index, read_only }) => self.found_in(TransportKind::Nbd, index, read_only),
             Ok(Found::Ublk { index, read_only }) => self.found_in(TransportKind::Ublk, index, read_only),
-            Ok(Found::Nothing) => self.device = Device::None,
+            Ok(Found::Nothing) => {
+                self.device = Device::None;
+                self.set_cut_off(false);
+            }
             Ok(Found::Mount) => self.device = Device::Mounted,
             Ok(Found::Loop { read_only }) => {
                 self.loop_read_only = Some(read_only);

@@ -54,8 +54,8 @@ impl VolumeTask {
             }
             Step::TakeDown { force } => {
                 let (volume, name, claim) = (self.volume, self.name(), self.claim());
-                self.cut_off |= force;
                 let how = if force {
+                    self.set_cut_off(true);
                     Ending::ByForce
                 } else {
                     Ending::InOrder(claim)
@@ -68,7 +68,7 @@ impl VolumeTask {
             }
             Step::DropConnection => {
                 self.connection = None;
-                self.cut_off = true;
+                self.set_cut_off(true);
                 // Nobody is to be sent to what is dead now.
                 self.device_path = None;
             }
