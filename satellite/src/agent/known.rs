@@ -63,6 +63,11 @@ impl KnownPool {
         }
     }
 
+    /// Whether it is of another wish than the one under `revision`; 0 is that of any pool that was ready once.
+    fn is_before(&self, revision: u64) -> bool {
+        revision > 0 && self.revision != revision
+    }
+
     /// As it is to be opened to be given up; `None` if the path is none.
     pub fn leaving(&self, name: &str) -> Option<PoolSpec> {
         let kind = if self.thin {
@@ -164,16 +169,15 @@ impl Known {
     /// A pool that is still to be given up, though another one that was asked for under `revision` has its name by now.
     pub fn former(&self, name: &str, revision: u64) -> Option<PoolSpec> {
         let known = self.content.pools.get(name)?;
-        (revision > 0 && known.revision != revision)
-            .then(|| known.leaving(name))
-            .flatten()
+        known.is_before(revision).then(|| known.leaving(name)).flatten()
     }
 
-    /// Whether who asks for `spec` can mean the pool on record: he names the same place, and no other disks.
-    pub fn is_meant_by(&self, spec: &PoolSpec) -> bool {
-        let disks = KnownPool::asked(spec, 0).disks;
+    /// Whether who asks for `spec` under `revision` can mean the pool on record: he names the same place and no disks, or it is the
+    /// very wish that it was made for. A new wish names disks that are unused or to be wiped, whatever they are called.
+    pub fn is_meant_by(&self, spec: &PoolSpec, revision: u64) -> bool {
+        let disks = KnownPool::asked(spec, revision).disks;
         self.pool(&spec.name, &spec.path)
-            .is_some_and(|known| disks.is_empty() || disks == known.disks)
+            .is_some_and(|known| disks.is_empty() || disks == known.disks && !known.is_before(revision))
     }
 
     /// Notes a pool before it is made of disks: they are given back even if it never comes to be.

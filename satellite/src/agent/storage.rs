@@ -330,10 +330,10 @@ impl Storage {
             // A command that failed, or hung: the next look goes on with it.
             Outcome::Retired(Err(Kept { why: error, occupied })) => {
                 let wanted = self.desired.pools.get(&done.pool);
-                if occupied && wanted.is_some_and(|spec| self.known.is_meant_by(spec)) {
+                let revision = self.desired.pool_revisions.get(&done.pool).copied().unwrap_or(0);
+                if occupied && wanted.is_some_and(|spec| self.known.is_meant_by(spec, revision)) {
                     // Whoever asks for it again wants it with all that is in it.
-                    let revision = self.desired.pool_revisions.get(&done.pool).copied();
-                    let written = self.known.wanted_again(&done.pool, revision.unwrap_or(0));
+                    let written = self.known.wanted_again(&done.pool, revision);
                     self.begin_anew(&done.pool);
                     return written;
                 }

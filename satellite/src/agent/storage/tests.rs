@@ -18,7 +18,7 @@ use super::*;
 use crate::agent::desired::WantedReplica;
 use crate::peers::Peers;
 use crate::pool::Kind;
-use crate::pool::lvm::tests as lvm;
+use crate::pool::lvm::{Device, Thin, tests as lvm};
 
 /// Far above what anything here takes: reached only by a defect.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -42,6 +42,33 @@ fn desired(pool: &Path, key: Key, wish: Wish) -> Desired {
         replicas: BTreeMap::from([(key, replica)]),
         ..Desired::default()
     }
+}
+
+#[test]
+fn a_pool_that_is_left_is_not_meant_by_who_names_a_disk_that_is_called_like_its_own() {
+    let of = |disks: &[&str]| {
+        let device = |path: &&str| Device {
+            path: (*path).to_owned(),
+            ..Device::default()
+        };
+        PoolSpec {
+            name: "fast".to_owned(),
+            path: "/dev/vg/thin".into(),
+            kind: Kind::Thin(Thin {
+                group: "vg".to_owned(),
+                pool: "thin".to_owned(),
+                devices: disks.iter().map(device).collect(),
+                make: true,
+                adopt: false,
+            }),
+        }
+    };
+    let directory = TempDir::new().unwrap();
+    let mut known = Known::load(&directory.path().join("known.json")).unwrap();
+    known.begin(&of(&["/dev/sdb"]), 7).unwrap();
+    assert!(!known.is_meant_by(&of(&["/dev/sdb"]), 9));
+    assert!(known.is_meant_by(&of(&[]), 9));
+    assert!(known.is_meant_by(&of(&["/dev/sdb"]), 0), "a restored catalogue");
 }
 
 #[tokio::test]
