@@ -71,6 +71,21 @@ const POOL_CAPACITY: Metric = (
     "Leader only: size of the pool.",
 );
 const POOL_FREE: Metric = ("stor_pool_free_bytes", "gauge", "Leader only: room in the pool.");
+const POOL_USABLE: Metric = (
+    "stor_pool_usable",
+    "gauge",
+    "Leader only: 1 while the pool's node finds nothing wrong with it.",
+);
+const METADATA_CAPACITY: Metric = (
+    "stor_pool_metadata_capacity_bytes",
+    "gauge",
+    "Leader only: size of a thin pool's metadata.",
+);
+const METADATA_USED: Metric = (
+    "stor_pool_metadata_used_bytes",
+    "gauge",
+    "Leader only: what is used of a thin pool's metadata.",
+);
 const VOLUMES_IN: Metric = ("stor_volumes_in_state", "gauge", "Leader only: volumes by state.");
 const SYNCING: Metric = (
     "stor_resync_left_bytes",
@@ -245,6 +260,11 @@ async fn gather(front: &Front) -> Result<Page, Trouble> {
             let labels = [("node", node), ("pool", pool.as_str())];
             page.put(POOL_CAPACITY, &labels, report.capacity_bytes);
             page.put(POOL_FREE, &labels, report.free_bytes);
+            page.put(POOL_USABLE, &labels, u64::from(report.error.is_empty()));
+            if report.metadata_capacity_bytes > 0 {
+                page.put(METADATA_CAPACITY, &labels, report.metadata_capacity_bytes);
+                page.put(METADATA_USED, &labels, report.metadata_used_bytes);
+            }
         }
     }
     let rows = load::volumes_which(look.rows(), Which::All).await?;
@@ -332,7 +352,7 @@ mod tests {
 
     use super::*;
 
-    const OPEN: [Metric; 15] = [
+    const OPEN: [Metric; 18] = [
         IS_LEADER,
         HAS_LEADER,
         TERM,
@@ -346,6 +366,9 @@ mod tests {
         NODE_ONLINE,
         POOL_CAPACITY,
         POOL_FREE,
+        POOL_USABLE,
+        METADATA_CAPACITY,
+        METADATA_USED,
         VOLUMES_IN,
         SYNCING,
     ];

@@ -11,7 +11,7 @@ use stor_tests::clients::run_ok;
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::medium::Open;
 use stor_tests::volume::Volume;
-use stor_tests::wait;
+use stor_tests::{http, wait};
 
 use crate::thin::{
     Disk, FIRST, MIB, POOL, Place, SECOND, are_equal, create, make, pool, replica, storctl, take_away, with,
@@ -256,8 +256,14 @@ fn metadata_fills_up(cluster: &Cluster) -> anyhow::Result<()> {
     };
     fill_to(76)?;
     told(cluster, "s3", "POOL_METADATA_FULL", "% full")?;
+    ensure!(metric(cluster, "usable")? == 1);
     fill_to(91)?;
     told(cluster, "s3", "POOL_FAILED", "metadata")?;
+    // What is made for one who asks serves all for a moment.
+    wait::until(wait::LONG, "the metrics tell of it", || {
+        let used = metric(cluster, "metadata_used_bytes")?;
+        Ok(metric(cluster, "usable")? == 0 && used * 10 >= metric(cluster, "metadata_capacity_bytes")? * 9)
+    })?;
     let only = [
         "volume",
         "create",
@@ -308,6 +314,14 @@ fn metadata_fills_up(cluster: &Cluster) -> anyhow::Result<()> {
     })?;
     run_ok("lvm", &["vgremove", "-q", "-y", "-ff", BY_HAND])?;
     run_ok("lvm", &["pvremove", "-q", "-y", Disk::E.path()]).map(drop)
+}
+
+/// A metric of the pool on s3.
+fn metric(cluster: &Cluster, name: &str) -> anyhow::Result<u64> {
+    let text = http::request(&cluster.socket("c1"), "GET", "/metrics", "")?.body;
+    let start = format!("stor_pool_{name}{{node=\"s3\",pool=\"{POOL}\"}} ");
+    let value = text.lines().find_map(|line| line.strip_prefix(&start));
+    Ok(value.with_context(|| format!("no {start}in {text}"))?.parse()?)
 }
 
 /// Blocks of the pool's metadata in use, and all, as the kernel says.
