@@ -86,6 +86,7 @@ pub(crate) fn requests(input: &[u8]) {
     // Operations under way.
     let mut disk: VecDeque<(u64, DiskAction<u8>)> = VecDeque::new();
     let mut storing = 0;
+    let mut looks = false;
     let mut asked = 0;
     let mut out = Vec::new();
     while !from.is_empty() {
@@ -118,6 +119,7 @@ pub(crate) fn requests(input: &[u8]) {
                     op,
                     result: outcome(from.byte()).map(|()| Some(0)),
                 },
+                None if std::mem::take(&mut looks) => Event::Room,
                 None if storing > 0 => {
                     storing -= 1;
                     Event::PagesStored {
@@ -156,6 +158,7 @@ pub(crate) fn requests(input: &[u8]) {
                     assert!(header.is_reply());
                     asked -= 1;
                 }
+                Command::LookForRoom => looks = true,
                 Command::Drop { .. } => {}
             }
         }

@@ -4,6 +4,10 @@
 /// time. Room for some 100,000 replicas, or 500,000 copies of snapshots.
 pub const LARGEST_SESSION_MESSAGE: usize = 64 << 20;
 
+/// Below so many free bytes a pool counts as full, for its node and for the controllers: enough for the metadata that the replicas
+/// in it still have to write, too little for another one.
+pub const FULL_BELOW: u64 = 16 << 20;
+
 /// Controller to controller.
 #[allow(
     missing_docs,

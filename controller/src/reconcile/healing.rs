@@ -9,9 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use stor_proto::FULL_BELOW;
 use stor_proto::satellite::{EngineState, ReplicaState};
-use stor_replication::catalogue::MemberState;
-use stor_replication::ids::VolumeId;
+use stor_replication::catalogue::{Member, MemberState};
+use stor_replication::ids::{ReplicaId, VolumeId};
 
 use super::changes::are_there;
 use crate::catalogue::Action;
@@ -135,6 +136,11 @@ impl Healing {
                 healer(volume, seen, &self.gone, asked)
             };
             let Some(node) = node else {
+                // Engines that were there meanwhile have failed at nothing: it is healed as soon as there is room.
+                let mut replicas = volume.row.replicas.iter();
+                if replicas.any(|(id, member)| lacks_room(volume, *id, member, seen)) {
+                    self.needs.remove(&volume.row.volume);
+                }
                 continue;
             };
             let need = self.needs.entry(volume.row.volume).or_insert(Need {
@@ -263,14 +269,22 @@ fn is_healed(volume: &Volume, seen: &Observations) -> bool {
         && volume.row.in_sync().count() == volume.row.replicas.len()
 }
 
-/// A replica that is there and not in sync.
+/// A replica that is there and not in sync, and could be brought up to date.
 fn waiting(volume: &Volume, seen: &Observations) -> bool {
     volume.row.replicas.iter().any(|(id, member)| {
         member.state != MemberState::InSync
+            && !lacks_room(volume, *id, member, seen)
             && seen
                 .replica(&member.node, volume.row.volume, *id)
                 .is_some_and(|report| report.state() == ReplicaState::Ready)
     })
+}
+
+/// It is not in sync, and its pool is full: an engine would only wait for room, in a place that others need.
+fn lacks_room(volume: &Volume, id: ReplicaId, member: &Member, seen: &Observations) -> bool {
+    let pool = || seen.node(&member.node)?.pools.get(&volume.places.get(&id)?.pool);
+    member.state != MemberState::InSync
+        && pool().is_some_and(|pool| pool.capacity_bytes > 0 && pool.free_bytes < FULL_BELOW)
 }
 
 /// A replica is to go, and those that stay are there.

@@ -208,6 +208,33 @@ fn what_was_healed_does_not_delay_what_is_to_be_healed_next() {
     }
 }
 
+#[test]
+fn a_replica_in_a_full_pool_is_healed_as_soon_as_there_is_room() {
+    let (mut healing, start) = (Healing::default(), Instant::now());
+    let mut at = |seconds: u32, free_bytes, (unhealed, being_healed): (&[Volume], &[Volume])| {
+        let now = start + SECOND * seconds;
+        let with_pool = |(node, heard): (&str, &Heard)| {
+            let pool = stor_proto::satellite::PoolStatus {
+                capacity_bytes: 1 << 30,
+                free_bytes,
+                ..Default::default()
+            };
+            let mut heard = heard.clone();
+            heard.pools.insert("sp01".to_owned(), pool);
+            (node.to_owned(), Arc::new(heard))
+        };
+        let seen = Observations::new(seen(now, Vec::new()).nodes().map(with_pool).collect(), now);
+        is_start(&healing.decide(unhealed, being_healed, &seen, LONG, now))
+    };
+    let (room, full) = (16 << 20, 1 << 20);
+    let (unhealed, being_healed) = ((&[volume()][..], &[][..]), (&[][..], &[healing_on_s1()][..]));
+    assert!(!at(0, room, unhealed) && at(2, room, unhealed));
+    // It fills the pool.
+    at(3, full, being_healed);
+    assert!((4..100).all(|seconds| !at(seconds, full, unhealed)));
+    assert!(!at(100, room, unhealed) && at(102, room, unhealed));
+}
+
 /// The replica on s2 is behind, and the one on s1 has taken its place.
 #[test]
 fn one_that_is_behind_goes_when_the_one_in_its_place_is_there() {

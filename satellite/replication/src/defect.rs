@@ -206,6 +206,7 @@ mod list {
         FailedLooksSound "R15" "a disk that failed opens with the identity it had";
         TransientIsFinal "R15" "what could not be done just now is taken for a failure of the disk";
         FailedTrusted "R15" "an engine told of a failure trusts the identity it knew";
+        ResyncWithoutRoom "R15" "a replica is brought up to date while its pool is still full";
         MinimumIgnored "R16" "neither engine nor catalogue keeps the minimum";
         SnapshotUngated "S1" "writes begin while a snapshot is made";
         SnapshotUndrained "S1" "a snapshot does not wait for writes under way";

@@ -41,9 +41,7 @@ use self::probe::Snapshots;
 use self::replica::FilesError;
 use crate::failure;
 
-/// Below this much free space a file system counts as full: enough for the metadata that the replicas in
-/// it still have to write, too little for another one.
-pub const FULL_BELOW: u64 = 16 << 20;
+pub use stor_proto::FULL_BELOW;
 
 /// Why a directory is no pool, or cannot be used as one now.
 #[derive(Debug, Error)]

@@ -3,6 +3,7 @@
 //! replica: a sick disk holds up its own.
 
 use std::io;
+use std::path::{Path, PathBuf};
 
 use stor_replication::digest::Digests;
 use stor_replication::extents::Extent;
@@ -51,6 +52,8 @@ pub(super) enum Done {
     Grown(u64, io::Result<()>),
     /// A disk that failed may take writes again, or why not.
     Looked(Result<(), String>),
+    /// Bytes that are free in a pool that was full.
+    Free(PathBuf, io::Result<u64>),
 }
 
 /// An errand of a replica that is over.
@@ -152,6 +155,10 @@ impl Loop<'_> {
             Done::Looked(found) => {
                 served.pending -= 1;
                 self.looked_at_disk(key, found);
+            }
+            Done::Free(pool, free) => {
+                served.pending -= 1;
+                self.looked_for_room(pool, free);
             }
         }
         self.fill(key);
@@ -299,20 +306,23 @@ impl Loop<'_> {
         let Some(Slot::Served(served)) = self.slots.get(&of) else {
             return;
         };
-        let pool = pool_of(&served.spec);
-        let mut keys = Vec::new();
-        for (key, slot) in &mut self.slots {
-            if let Slot::Served(served) = slot
-                && pool_of(&served.spec) == pool
-            {
+        for key in self.served_in(&pool_of(&served.spec)) {
+            if let Some(Slot::Served(served)) = self.slots.get_mut(&key) {
                 served.make_room();
-                keys.push(*key);
             }
-        }
-        for key in keys {
             self.give_up_fillings(key, "the pool is full", None);
             self.tend_pre_sync(key);
         }
+    }
+
+    /// The replicas that are served of a pool.
+    pub(super) fn served_in(&self, pool: &Path) -> Vec<Key> {
+        let is_in = |slot: &Slot| matches!(slot, Slot::Served(served) if pool_of(&served.spec) == pool);
+        let slots = self.slots.iter();
+        slots
+            .filter(|(_, slot)| is_in(slot))
+            .map(|(key, _)| *key)
+            .collect()
     }
 }
 
@@ -348,6 +358,7 @@ pub(super) fn says_full(event: &Event<Data>) -> bool {
         | Event::SnapshotDone { .. }
         | Event::Grown { .. }
         | Event::Answers
+        | Event::Room
         | Event::Tick => None,
     };
     error == Some(&DiskError::NoSpace)

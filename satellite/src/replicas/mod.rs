@@ -18,6 +18,7 @@ pub(crate) mod readers;
 mod relay;
 mod reopen;
 mod report;
+mod room;
 mod serve;
 mod server;
 pub(crate) mod snapshot;

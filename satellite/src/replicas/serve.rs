@@ -114,6 +114,7 @@ pub(super) enum Copying {
 pub(super) struct Asked {
     pub(super) answers: Vec<Answer>,
     pub(super) drop: Vec<ConnId>,
+    pub(super) look_for_room: bool,
 }
 
 /// Hands an operation to the reactor under a token of the server's.
@@ -259,6 +260,7 @@ impl Served {
             match command {
                 Command::Reply { conn, header, body } => asked.answers.push((conn, header, body)),
                 Command::Drop { conn } => asked.drop.push(conn),
+                Command::LookForRoom => asked.look_for_room = true,
                 Command::Disk { op, action } => self.start(op, action, reactor, pool, tokens),
                 Command::StorePages(pages) => self.store(&pages, reactor, pool, tokens),
             }

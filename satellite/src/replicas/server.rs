@@ -27,6 +27,7 @@ use super::readers::{ReadDone, Reader, is_for_copy};
 use super::relay::Relay;
 use super::reopen::Pauses;
 use super::report::stored;
+use super::room::Looks;
 use super::serve::{Asked, Served, Tokens, Work};
 use super::snapshot::Restored;
 use super::{ReplicaSpec, ReplicaState, Shared};
@@ -137,6 +138,7 @@ pub(super) struct Loop<'a> {
     pub(super) troubles: HashMap<Key, ReplicaState>,
     /// Between tries of replicas whose disks failed.
     pub(super) pauses: Pauses,
+    pub(super) room_looks: Looks,
     /// Connections bound to a replica.
     pub(super) sessions: usize,
     /// Connections that could not be taken, or did not show who they are.
@@ -200,6 +202,7 @@ impl<'a> Loop<'a> {
             stirred: Vec::new(),
             troubles: HashMap::new(),
             pauses: Pauses::default(),
+            room_looks: Looks::default(),
             sessions: 0,
             turned_away: Quiet::default(),
             accept_at: None,
@@ -430,7 +433,8 @@ impl Loop<'_> {
         let node = granted.statement.node.as_str();
         tracing::debug!(volume = %key.0, replica = %key.1, epoch = %header.view.epoch, node, "an engine opens");
         let authorised = granted.authorised;
-        if header.flags & flags::MEMBER == 0 {
+        // One without room refuses: what it holds is kept when it is opened at last.
+        if header.flags & flags::MEMBER == 0 && !served.core().is_full() {
             return self.open_to_catch_up(id, header, authorised);
         }
         self.step(
@@ -504,6 +508,9 @@ impl Loop<'_> {
         }
         for conn in asked.drop {
             self.drop_conn(conn, "another connection took its place");
+        }
+        if asked.look_for_room {
+            self.look_for_room(key);
         }
         self.look(key);
         self.copy(key);

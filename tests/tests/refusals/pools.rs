@@ -167,15 +167,17 @@ fn every_disk_under_a_directory(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_replica_whose_pool_is_full_is_taken_out_and_nothing_is_lost() -> anyhow::Result<()> {
+fn a_replica_whose_pool_is_full_is_out_until_there_is_room_and_nothing_is_lost() -> anyhow::Result<()> {
     cluster::with(|cluster| {
-        let small = match small_disk(cluster, "small", 64) {
+        let small = match small_disk(cluster, "small", 192) {
             Ok(small) => small,
             Err(error) => {
                 skip::skipped("a pool that fills up", format_args!("{error:#}"));
                 return Ok(());
             }
         };
+        let ballast = small.join("ballast");
+        sh(&format!("fallocate -l 120M {}", ballast.display()))?;
         let large = cluster.scratch().join("large");
         fs::create_dir(&large)?;
         for (node, dir) in [("s1", &small), ("s2", &large)] {
@@ -213,6 +215,14 @@ fn a_replica_whose_pool_is_full_is_taken_out_and_nothing_is_lost() -> anyhow::Re
         })?;
         println!("{status}");
         volume.holds(&medium, &mut history)?;
+        // Enough for a resync to copy a part, were one begun; an attempt that failed is followed by the next after 10 s.
+        let copied = || anyhow::Ok(volume.attachment(CLIENT)?.counters.resynced_bytes);
+        sh(&format!("truncate -s 116M {}", ballast.display()))?;
+        std::thread::sleep(3 * SOME_TRIES);
+        ensure!(copied()? == 0, "it is brought up to date without room");
+        fs::remove_file(ballast)?;
+        volume.wait_in_sync()?;
+        wait::until(wait::LONG, "the resync is counted", || Ok(copied()? > 0))?;
         volume.detach(CLIENT)
     })
 }

@@ -148,6 +148,7 @@ impl<P: Clone> Replica<P> {
         else {
             return;
         };
+        self.full |= matches!(result, Err(DiskError::NoSpace));
         let status = match (&result, header.kind) {
             (Ok(_), _) => Status::Ok,
             (Err(DiskError::Transient), _) if !defect!(TransientIsFinal) => {
@@ -260,6 +261,7 @@ impl<P: Clone> Replica<P> {
     /// Metadata that can't be stored: nothing that needs it may happen. A full pool may find room again;
     /// any other error is the disk's end.
     fn pages_failed(&mut self, now: Time, error: DiskError, out: &mut Vec<Command<P>>) {
+        self.full |= error == DiskError::NoSpace;
         let status = match error {
             DiskError::NoSpace => Status::NoSpace,
             DiskError::Failed => Status::DiskFailed,

@@ -104,6 +104,8 @@ pub enum Event<P> {
     },
     /// The disk that failed answers again: its failure is stored now, whatever came of that before.
     Answers,
+    /// Its pool has room, as [`Command::LookForRoom`] has found.
+    Room,
     /// The time [`Replica::deadline`] named has come.
     Tick,
 }
@@ -169,6 +171,8 @@ pub enum Command<P> {
     /// Write all pages and make them durable, in any order, then tell [`Event::PagesStored`].
     /// There is never more than one such batch under way.
     StorePages(Vec<StoredPage>),
+    /// Find out whether its pool has room again; tell [`Event::Room`] if so, and nothing if not: it is asked again.
+    LookForRoom,
 }
 
 /// A page to write and where.
@@ -297,6 +301,8 @@ pub struct Replica<P> {
     lease: (Epoch, Time),
     /// While a new size is not durable: the one that is, and what has to be stored.
     growing: Option<(u64, u64)>,
+    /// A write found no room, and nobody has seen any since. Not stored: after a restart one attempt finds it out again.
+    full: bool,
 }
 
 impl<P: Clone> Replica<P> {
@@ -351,6 +357,7 @@ impl<P: Clone> Replica<P> {
             snapshots: VecDeque::new(),
             lease,
             growing: None,
+            full: false,
         })
     }
 
@@ -367,6 +374,11 @@ impl<P: Clone> Replica<P> {
     /// Whether anything is under way in the disk; once closed by its shell, it must be waited for.
     pub fn is_idle(&self) -> bool {
         self.disk.is_empty() && !self.maps.is_storing()
+    }
+
+    /// It waits for [`Event::Room`], and is opened as a member only.
+    pub fn is_full(&self) -> bool {
+        self.full
     }
 
     /// Its disk failed, and the next opening will know: it may be closed and opened anew.
@@ -399,6 +411,7 @@ impl<P: Clone> Replica<P> {
             Event::PagesStored { result } => self.pages_stored(now, result, out),
             Event::Grown { size } => self.grown(size),
             Event::Answers => self.store_failure(),
+            Event::Room => self.full = false,
             Event::Tick => {}
         }
         self.begin_snapshots(out);

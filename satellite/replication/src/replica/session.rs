@@ -34,6 +34,11 @@ impl<P: Clone> Replica<P> {
         if self.superblock.failed {
             return reply(out, conn, &header, Status::DiskFailed);
         }
+        //= docs/replication.md#R15
+        if self.full && header.flags & flags::MEMBER == 0 && !defect!(ResyncWithoutRoom) {
+            out.push(Command::LookForRoom);
+            return reply(out, conn, &header, Status::NoSpace);
+        }
         for old in self
             .session
             .iter()

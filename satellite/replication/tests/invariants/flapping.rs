@@ -1,6 +1,8 @@
 //! A replica that fails again and again is taken back later each time: every resync costs its volume something.
 
-use super::bench::{A, B, Rig, row};
+use stor_replication::wire::{Kind, Status};
+
+use super::bench::{A, B, Rig, block, row};
 
 /// It leaves the set, and can be reached again at once. After how many seconds it is to join.
 fn seconds_out(rig: &mut Rig) -> u64 {
@@ -30,4 +32,26 @@ fn each_time_it_waits_twice_as_long() {
     // Steady for long enough, it is no nuisance any more.
     rig.run(301_000);
     assert!(seconds_out(&mut rig) <= 1);
+}
+
+#[test]
+fn waiting_for_room_is_no_flapping() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    let no_room = |rig: &mut Rig, kind| {
+        let asked = rig.take(kind, B);
+        rig.refuse(&asked, Status::NoSpace);
+        rig.run_if(1200, |sent| sent.replica == A);
+    };
+    rig.write(1, block(0));
+    no_room(&mut rig, Kind::Write);
+    rig.decide();
+    rig.run_if(1200, |sent| sent.replica == A);
+    for _ in 0..100 {
+        rig.sent.retain(|sent| sent.header.kind == Kind::Open);
+        no_room(&mut rig, Kind::Open);
+    }
+    assert!(rig.is_done(1) && rig.proposed.is_empty());
+    rig.run(2000);
+    rig.decide();
+    assert!(rig.row.in_sync().any(|replica| replica == B));
 }

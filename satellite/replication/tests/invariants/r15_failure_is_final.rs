@@ -75,6 +75,37 @@ fn no_room_is_not_a_failure() {
 }
 
 #[test]
+fn one_that_found_no_room_is_not_brought_up_to_date_until_there_is() {
+    for of_pages in [false, true] {
+        let mut bench = Bench::new();
+        bench.open(1, view(1, 0), &[]);
+        bench.write(1, view(1, 0), block(0), 7);
+        if of_pages {
+            bench.pending.clear();
+            let result = Err(DiskError::NoSpace);
+            bench.step(Event::PagesStored { result });
+        } else {
+            let out = bench.stored();
+            bench.disk_done(disk(&out)[0].0, Err(DiskError::NoSpace));
+        }
+        let open = |bench: &mut Bench, conn, flags| {
+            let mut open = bench.header(Kind::Open, view(1, 1));
+            open.flags = flags;
+            let mut out = bench.ask(conn, open, Body::None);
+            out.extend(bench.tick(2000));
+            out.extend(bench.stored());
+            (status(&out, open.op), out.contains(&Command::LookForRoom))
+        };
+        assert_eq!(open(&mut bench, 2, 0), (Some(Status::NoSpace), true));
+        // The last member has to be read, and to be asked again.
+        assert_eq!(open(&mut bench, 3, flags::MEMBER), (Some(Status::Ok), false));
+        assert_eq!(open(&mut bench, 4, 0), (Some(Status::NoSpace), true));
+        bench.step(Event::Room);
+        assert_eq!(open(&mut bench, 5, 0), (Some(Status::Ok), false));
+    }
+}
+
+#[test]
 fn a_disk_that_takes_not_even_the_mark_is_left_alone() {
     let mut bench = Bench::new();
     bench.open(1, view(1, 0), &[]);

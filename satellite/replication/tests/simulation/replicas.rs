@@ -161,6 +161,10 @@ impl World {
                 }
             }
             Command::Drop { conn } => self.close_at_replica(conn.0),
+            Command::LookForRoom => {
+                let delay = self.rng.spread(30, 4 * MS);
+                self.after(delay, What::LookedForRoom(node, process));
+            }
             Command::Disk { op, action } => {
                 let promised = self.nodes[node].satellite.as_ref().unwrap().promised;
                 self.check_disk_action(node, promised, &action);
@@ -308,6 +312,14 @@ impl World {
         disk.finish_batch(&mut self.rng, result.is_ok());
         self.check_clean_regions(node);
         self.replica_event(node, replica::Event::PagesStored { result });
+    }
+
+    pub(crate) fn looked_for_room(&mut self, node: usize, process: u64) {
+        let place = &self.nodes[node];
+        let asks = place.satellite.as_ref().is_some_and(|s| s.process == process);
+        if asks && place.store.as_ref().is_some_and(|(_, disk)| !disk.full) {
+            self.replica_event(node, replica::Event::Room);
+        }
     }
 
     fn tell_failed(&mut self, node: usize) {

@@ -62,6 +62,7 @@ pub(crate) fn replica_event(event: &replica::Event<Data>) -> String {
         replica::Event::PagesStored { result } => format!("pages {result:?}"),
         replica::Event::Grown { size } => format!("grown to {size}"),
         replica::Event::Answers => "the disk answers again".to_owned(),
+        replica::Event::Room => "there is room".to_owned(),
         replica::Event::Tick => "tick".into(),
     }
 }
@@ -73,6 +74,7 @@ pub(crate) fn replica_command(command: &replica::Command<Data>) -> String {
             header: of,
             body,
         } => format!("c{conn} {}", header(of, body)),
+        replica::Command::LookForRoom => "look for room".to_owned(),
         replica::Command::Drop { conn } => format!("drop c{conn}"),
         replica::Command::Disk { op, action } => match action {
             replica::DiskAction::Write { range, data, fua } => {

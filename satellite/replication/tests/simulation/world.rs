@@ -48,6 +48,7 @@ pub(crate) enum What {
     Accepted(u64),
     DiskDone(usize, u64, u64),
     PagesDone(usize, u64),
+    LookedForRoom(usize, u64),
     /// A proposal reaches the catalogue.
     Ask(u64, u64, Change),
     AskAgain(u64, u64),
@@ -518,6 +519,7 @@ impl World {
             What::Accepted(conn) => self.accepted(conn),
             What::DiskDone(node, process, op) => self.disk_done(node, process, op),
             What::PagesDone(node, process) => self.pages_done(node, process),
+            What::LookedForRoom(node, process) => self.looked_for_room(node, process),
             What::Ask(engine, proposal, change) => self.decide(engine, proposal, &change),
             What::AskAgain(engine, proposal) => self.ask(engine, proposal),
             What::Decided(engine, id, row, refusal) => self.decided(engine, id, row, refusal),

@@ -17,6 +17,8 @@ pub struct Fill {
     pub metadata: (u64, u64),
     /// Chunks in use, and all.
     pub data: (u64, u64),
+    /// Bytes of all chunks.
+    pub size: u64,
     /// `rw`, `ro`, `out_of_data_space`, or `Fail`.
     pub mode: String,
     /// `error` or `queue`, when it is full.
@@ -25,6 +27,15 @@ pub struct Fill {
     pub needs_check: bool,
     /// A state of its metadata is held to be read: what volumes give back meanwhile stays taken.
     pub held: bool,
+}
+
+impl Fill {
+    /// Bytes of the chunks that are not in use.
+    pub fn free_bytes(&self) -> u64 {
+        let (used, all) = self.data;
+        let chunk = self.size.checked_div(all).unwrap_or(0);
+        all.saturating_sub(used).saturating_mul(chunk)
+    }
 }
 
 /// Mapped devices, by [`mapped_name`].
@@ -63,7 +74,7 @@ impl Mapped {
         let name = mapped_name(group, pool);
         let of = |name: &str| self.target(name, "thin-pool");
         let layer = of(&format!("{name}-tpool")).or_else(|| of(&name));
-        layer.map(|target| fill(&target.status))
+        layer.map(fill)
     }
 
     /// Bytes that a thin volume has of its own or shares.
@@ -134,7 +145,7 @@ impl Mapped {
     pub fn used(&self, group: &str) -> Vec<(String, u64)> {
         let used = |target: &Target| match target.kind.as_str() {
             "thin" => Some(thin_sectors(target)),
-            "thin-pool" => Some(fill(&target.status).data.0),
+            "thin-pool" => Some(fill(target).data.0),
             _ => None,
         };
         self.of_group(group)
@@ -156,8 +167,8 @@ fn thin_sectors(target: &Target) -> u64 {
 }
 
 /// Reads a thin pool's status: Documentation/admin-guide/device-mapper/thin-provisioning.rst.
-fn fill(status: &str) -> Fill {
-    let words: Vec<_> = status.split_ascii_whitespace().collect();
+fn fill(pool: &Target) -> Fill {
+    let words: Vec<_> = pool.status.split_ascii_whitespace().collect();
     let of = |word: Option<&&str>| -> (u64, u64) {
         let parts = word.and_then(|word| word.split_once('/'));
         let read = |text: &str| text.parse().unwrap_or(0);
@@ -171,6 +182,7 @@ fn fill(status: &str) -> Fill {
         transaction: words.first().and_then(|word| word.parse().ok()).unwrap_or(0),
         metadata: of(words.get(1)),
         data: of(words.get(2)),
+        size: pool.sectors.saturating_mul(SECTOR),
         mode: mode.unwrap_or("Fail").to_owned(),
         when_full: if has("error_if_no_space") {
             "error"
@@ -223,6 +235,7 @@ pub(super) mod tests {
         );
         let fill = mapped.pool("stor-sp01", "thin").unwrap();
         assert_eq!((fill.metadata, fill.data), ((425, 4096), (14, 32192)));
+        assert_eq!(fill.free_bytes(), (32192 - 14) << 16);
         assert_eq!((fill.mode.as_str(), fill.when_full.as_str()), ("rw", "error"));
         assert!(!fill.needs_check && !fill.held);
         assert_eq!(mapped.allocated("stor-sp01", "stor.0c.r1.data"), Some(1792 * 512));
