@@ -103,6 +103,10 @@ pub(crate) fn run(
                 .filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
             complaints.for_each(|line| eprintln!("{name}: {line}"));
         }
+        match cluster.storctl(&["event", "list"]) {
+            Ok((_, said, complained)) => eprintln!("{said}{complained}"),
+            Err(error) => eprintln!("no events: {error}"),
+        }
         let_go();
     }
     done
@@ -154,12 +158,18 @@ fn under_a_writer(driver: Driver, cluster: &Cluster, volume: Volume<'_>) -> anyh
     kill_engine(cluster, volume)?;
     writer.wait_for(100)?;
     println!("engine killed: longest wait {:?}", writer.longest());
-    // The next agent finds engine and device.
+    // The next agent finds engine and device, though it is another program, as after an upgrade. So is the next engine.
+    let (program, new) = (cluster.program("stor-satellite"), cluster.program("new"));
+    fs::copy(&program, &new)?;
+    fs::rename(&new, &program)?;
+    let old = volume.engine(CLIENT)?;
     cluster.kill(&[CLIENT])?;
     writer.wait_for(100)?;
     cluster.start_again(&[CLIENT])?;
     volume.wait_attached(CLIENT)?;
+    ensure!(volume.engine(CLIENT)? == old);
     kill_engine(cluster, volume)?;
+    ensure!(fs::read_link(format!("/proc/{}/exe", volume.engine(CLIENT)?))? == program);
     writer.wait_for(100)?;
     // Both at once: only the kernel has the device then.
     let engine = volume.engine(CLIENT)?;

@@ -14,6 +14,7 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 
 use crate::device::{Driver, NODES, of};
+use crate::thin::storctl;
 
 /// xfs wants 300 MiB and more.
 const FOR_A_FILE_SYSTEM: u64 = 5 * volume::SIZE;
@@ -71,6 +72,7 @@ pub(crate) fn carries_file_systems(driver: Driver, cluster: &Cluster) -> anyhow:
         if kind == Kind::Ext4 {
             is_not_taken_from_its_users(driver, cluster, volume, &disk)?;
         } else {
+            a_clone_is_mounted_beside_it(driver, cluster, volume, &original)?;
             disk.unmount()?;
             driver.leaves_nothing(volume, &device)?;
         }
@@ -92,6 +94,31 @@ pub(crate) fn carries_file_systems(driver: Driver, cluster: &Cluster) -> anyhow:
         driver.leaves_nothing(volume, &device)?;
     }
     Ok(())
+}
+
+/// Of xfs, while that is mounted: the clone has the same id, and a log to replay.
+fn a_clone_is_mounted_beside_it(
+    driver: Driver,
+    cluster: &Cluster,
+    volume: Volume<'_>,
+    original: &Path,
+) -> anyhow::Result<()> {
+    storctl(
+        cluster,
+        &["volume", "create", "clone", "--from-volume", volume.name],
+    )?;
+    let (clone, tree) = (Volume::of(cluster, "clone"), cluster.scratch().join("clone"));
+    let device = clone.attach(CLIENT, driver.transport(), false)?.device;
+    fs::create_dir(&tree)?;
+    run_ok("mount", &["-o", "nouuid", &device, &tree.to_string_lossy()])?;
+    run_ok(
+        "cmp",
+        &[tree.join("kept").to_string_lossy(), original.to_string_lossy()],
+    )?;
+    run_ok("umount", &[tree.to_string_lossy()])?;
+    run_ok("xfs_repair", &["-n", &device])?;
+    clone.detach(CLIENT)?;
+    storctl(cluster, &["volume", "delete", "clone", "--yes"]).map(drop)
 }
 
 /// Attaches without naming a transport, where this driver is the first choice; the device is what it is said to be.

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::thread;
@@ -82,6 +83,7 @@ fn it_goes_on_without_an_error_when_engine_and_agent_are_killed() -> anyhow::Res
         let theirs = Foreign::connect("another program's")?;
         device::outlives_engine_and_agent(Driver::Nbd, cluster)?;
         only_what_this_node_has_left_goes(cluster)?;
+        a_name_that_leads_elsewhere_is_not_told(cluster, &theirs)?;
         theirs.is_untouched()
     })
 }
@@ -109,6 +111,29 @@ fn only_what_this_node_has_left_goes(cluster: &Cluster) -> anyhow::Result<()> {
         })
     })?;
     of_another.is_untouched()
+}
+
+/// Nobody is sent to another's device that is found under the volume's name, and that name is not taken from it.
+fn a_name_that_leads_elsewhere_is_not_told(cluster: &Cluster, theirs: &Foreign) -> anyhow::Result<()> {
+    let volume = Volume::of(cluster, "db1");
+    let name = volume.attach(CLIENT, "nbd", false)?.device;
+    volume.detach(CLIENT)?;
+    symlink(theirs.device.path(), &name)?;
+    cluster.run(
+        cluster
+            .client()
+            .attach("db1", &volume::wish(CLIENT, "nbd", false)),
+    )?;
+    wait::that(wait::LONG, "it is told what is in the way", || {
+        let now = volume.attachment(CLIENT)?;
+        ensure!(now.device.is_empty(), "{now:?}");
+        let told = now.reason.contains("is not this volume's");
+        Ok(if told { Ok(()) } else { Err(now.reason) })
+    })?;
+    ensure!(fs::read_link(&name)? == theirs.device.path());
+    fs::remove_file(&name)?;
+    ensure!(volume.wait_attached(CLIENT)?.device == name);
+    volume.detach(CLIENT)
 }
 
 /// A device that Stor did not make, served by this process from its memory. It is taken down at the end.

@@ -370,7 +370,7 @@ fn disks_become_pools_in_which_volumes_live() -> anyhow::Result<()> {
         ensure!(pool(cluster, "s3")?.devices == [Disk::D.path()]);
         storctl(cluster, &["pool", "delete", POOL, "--node", "s3", "--yes"])?;
         a_disk_in_other_use_outlives_its_pool(cluster)?;
-        thin_steps::each_is_survived(cluster, Place("s3", Disk::E, "vgc/thin"))?;
+        thin_steps::each_is_survived(cluster)?;
 
         make(cluster, FIRST)?;
         make(cluster, SECOND)?;

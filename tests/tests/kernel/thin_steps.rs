@@ -1,20 +1,25 @@
 //! Every step of what a satellite does by LVM: it dies between two changes, and what was asked for is done when it is back.
 
+use std::fs::File;
+use std::io::Read as _;
 use std::time::Instant;
 
 use anyhow::ensure;
 use stor_api::client::Error;
 use stor_api::objects::{PoolState, SnapshotState, VolumeState};
 use stor_tests::clients::run_ok;
-use stor_tests::cluster::{self, Cluster};
+use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::vm::EVERY_STEP;
 use stor_tests::volume::Volume;
-use stor_tests::wait;
+use stor_tests::{block, wait};
 
-use crate::thin::{POOL, Place, storctl};
+use crate::thin::{Disk, POOL, Place, replica, storctl};
 
 /// Whose satellite dies.
 const NODE: &str = "s3";
+const PLACE: Place = Place(NODE, Disk::E, "vgc/thin");
+/// Blocks that are written to each volume: more than a chunk of the pool.
+const WRITTEN: usize = 64;
 /// More changes than any operation needs.
 const MOST: usize = 12;
 
@@ -28,7 +33,8 @@ type Look = fn(&Cluster) -> Result<(), String>;
 type Operation<'a> = (&'a [&'a str], Look);
 
 /// Makes a pool of the disk, uses it, and gives it back.
-pub(crate) fn each_is_survived(cluster: &Cluster, Place(_, disk, thin): Place) -> anyhow::Result<()> {
+pub(crate) fn each_is_survived(cluster: &Cluster) -> anyhow::Result<()> {
+    let Place(_, disk, thin) = PLACE;
     let disk = disk.path();
     let make = [
         "pool",
@@ -55,43 +61,42 @@ pub(crate) fn each_is_survived(cluster: &Cluster, Place(_, disk, thin): Place) -
     let snapshot: Operation<'_> = (&["snapshot", "create", "v@s"], is_decided);
     let no_snapshot: Operation<'_> = (&["snapshot", "delete", "v@s", "--yes"], has_no_snapshot);
     let restored: Operation<'_> = (&["volume", "create", "c", "--from-snapshot", "v@s"], |cluster| {
-        is_well(cluster, "c", 8)
+        is_well_and_holds(cluster, "c", 8)
     });
     let not_restored: Operation<'_> = (&["volume", "delete", "c", "--yes"], |cluster| {
         is_gone(cluster, "c")
     });
     let back: Operation<'_> = (&["snapshot", "rollback", "v@s", "--yes"], |cluster| {
-        is_well(cluster, "v", 8)
+        is_well_and_holds(cluster, "v", 8)
     });
     let grown: Operation<'_> = (&["volume", "resize", "v", "16Mi"], |cluster| {
-        is_well(cluster, "v", 16)
+        is_well_and_holds(cluster, "v", 16)
     });
 
     let mut deaths = at_each_step(cluster, &[pool, no_pool], 2)?;
     undisturbed(cluster, pool)?;
     deaths += at_each_step(cluster, &[volume, no_volume], 2)?;
     undisturbed(cluster, volume)?;
+    fill(Volume::of(cluster, "v"))?;
     // Each of these is one change.
     deaths += at_each_step(cluster, &[snapshot, no_snapshot], 1)?;
     undisturbed(cluster, snapshot)?;
-    if is_whole() {
-        deaths += at_each_step(cluster, &[restored, not_restored], 1)?;
-        deaths += at_each_step(cluster, &[back], 1)?;
-    }
+    deaths += at_each_step(cluster, &[restored, not_restored], 1)?;
+    deaths += at_each_step(cluster, &[back], 1)?;
+    // One change, too.
     deaths += usize::from(dies_in(cluster, grown, 1)?);
     deaths += replicas_come_and_go(cluster)?;
     println!("{deaths} deaths between two changes by LVM");
-    // Seven without those around a snapshot.
-    let least = if is_whole() { 30 } else { 8 };
+    // Ten without those around a snapshot.
+    let least = if is_whole() { 30 } else { 11 };
     ensure!(deaths >= least, "only {deaths} deaths: are there failure points?");
 
     cluster.leaves_nothing()?;
     for operation in [no_snapshot, no_volume] {
         undisturbed(cluster, operation)?;
     }
-    let group = thin.split('/').next().unwrap_or_default();
     wait::that(wait::LONG, "only the pool is left in its group", || {
-        let left = run_ok("lvm", &["lvs", "--noheadings", "-o", "lv_name", group])?;
+        let left = run_ok("lvm", &["lvs", "--noheadings", "-o", "lv_name", PLACE.group()])?;
         Ok(if left.trim() == "thin" { Ok(()) } else { Err(left) })
     })?;
     undisturbed(cluster, no_pool)
@@ -100,7 +105,7 @@ pub(crate) fn each_is_survived(cluster: &Cluster, Place(_, disk, thin): Place) -
 /// A volume on s1 has a replica in the pool, another pool of its node, and neither.
 fn replicas_come_and_go(cluster: &Cluster) -> anyhow::Result<usize> {
     const FILES: &str = cluster::POOL;
-    Volume::create(cluster, "w", 8 << 20, &["s1"])?;
+    fill(Volume::create(cluster, "w", 8 << 20, &["s1"])?)?;
     for (node, pool) in [("s2", FILES), (NODE, FILES), (NODE, POOL)] {
         storctl(cluster, &["pool", "set", pool, "--node", node, "--tag", "for-w"])?;
     }
@@ -251,7 +256,35 @@ fn is_well(cluster: &Cluster, name: &str, mebibytes: u64) -> Result<(), String> 
     }
 }
 
-/// `w` has replicas in these pools, all in sync, and no others.
+fn is_well_and_holds(cluster: &Cluster, name: &str, mebibytes: u64) -> Result<(), String> {
+    is_well(cluster, name, mebibytes)?;
+    holds(Volume::of(cluster, name)).map_err(|error| format!("{error:#}"))
+}
+
+fn fill(volume: Volume<'_>) -> anyhow::Result<()> {
+    volume.fill(&volume.attach_socket()?, WRITTEN)?;
+    volume.detach(CLIENT)
+}
+
+/// Every replica has what [`fill`] wrote.
+fn holds(volume: Volume<'_>) -> anyhow::Result<()> {
+    let written: Vec<u8> = (0..WRITTEN as u64)
+        .flat_map(|slot| block::fill(slot, 1))
+        .collect();
+    for one in volume.shown()?.replicas {
+        let path = if one.pool == POOL {
+            format!("/dev/{}/{}", PLACE.group(), replica(volume, PLACE)?).into()
+        } else {
+            volume.files(&one.node)?.0
+        };
+        let mut found = vec![0; written.len()];
+        File::open(&path)?.read_exact(&mut found)?;
+        ensure!(found == written, "{} lacks what was written", path.display());
+    }
+    Ok(())
+}
+
+/// `w` has replicas in these pools, all in sync and with what was written, and no others.
 fn is_in(cluster: &Cluster, wanted: &[(&str, &str)]) -> Result<(), String> {
     let volume = cluster.run(cluster.client().volume("w"));
     let volume = volume.map_err(|error| error.to_string())?;
@@ -262,7 +295,7 @@ fn is_in(cluster: &Cluster, wanted: &[(&str, &str)]) -> Result<(), String> {
         .collect();
     places.sort_unstable();
     if places == wanted && replicas.clone().all(|one| one.in_sync) {
-        Ok(())
+        holds(Volume::of(cluster, "w")).map_err(|error| format!("{error:#}"))
     } else {
         Err(format!("{volume:?}"))
     }

@@ -1,7 +1,7 @@
 //! Pools on a file system that can't share blocks: a snapshot is begun while writes are held, and copied behind them.
 
 use anyhow::ensure;
-use stor_api::objects::SnapshotState;
+use stor_api::objects::{SnapshotCopy, SnapshotState};
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::writer::{OnLoss, Writer};
@@ -39,6 +39,22 @@ fn all(cluster: &mut Cluster) -> anyhow::Result<()> {
     half_a_copy_is_void(cluster)
 }
 
+/// While a node has not finished its copy, it is shown how far that is.
+fn progress_is_told(cluster: &Cluster) -> anyhow::Result<()> {
+    let is_told = || {
+        wait::that(wait::LONG, "it is told how far the copy is", || {
+            let one = cluster.run(cluster.client().snapshot("db1", "slow"))?;
+            let far = |copy: &SnapshotCopy| copy.node == "s2" && copy.copied_bytes > Some(0);
+            let said = run(cluster, &["snapshot", "describe", "db1@slow"])?;
+            let shown = |line: &str| line.starts_with("s2") && line.contains("copying") && line.contains('%');
+            let told = one.copies.iter().any(far) && said.lines().any(shown);
+            Ok(if told { Ok(()) } else { Err(said) })
+        })
+    };
+    cluster.hold_at("s2", "copy-flushed", || ask(cluster, &["db1"], "slow"), is_told)?;
+    is_on(cluster, "db1", "slow", &["s1", "s2"]).map(drop)
+}
+
 /// Its node dies before the copy is whole: what there is of it goes, and another is made of the one that is.
 fn half_a_copy_is_void(cluster: &mut Cluster) -> anyhow::Result<()> {
     let volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
@@ -56,6 +72,7 @@ fn half_a_copy_is_void(cluster: &mut Cluster) -> anyhow::Result<()> {
     ] {
         ensure!(told.contains(part), "{part:?} is not in {told:?}");
     }
+    progress_is_told(cluster)?;
     let mut ready = None;
     for _ in 0..5 {
         cluster.die_at("s2", "copy-filled")?;

@@ -1,6 +1,8 @@
-//! Each operation of the satellites is killed at each of its steps: it completes or is undone, and nothing is left over.
+//! Each operation of the satellites is killed at each of its steps: it completes or is undone, every copy holds what was written,
+//! and nothing is left over.
 //!
-//! An operation runs once, to learn by which failure points it leads; then once for each of these. By default a point is
+//! An operation runs once, to learn by which failure points it leads; once with a leader that dies when it has taken the wish; then
+//! once for each of these points. By default a point is
 //! tried in the first operation that passes it; `STOR_EVERY_STEP=1` tries every point of every node in every operation, and
 //! `STOR_EVERY_STEP=pool` in those only that have that word in their name.
 
@@ -8,17 +10,19 @@ mod operations;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::{Cursor, Read as _};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use stor_api::objects::VolumeState;
+use stor_api::client::Filter;
+use stor_api::objects::{SnapshotState, VolumeState};
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::history::History;
 use stor_tests::volume::Volume;
 use stor_tests::{reflink, skip, wait};
 
-use self::operations::{GONE, OPERATIONS, Operation, directory, run};
-use super::copies::{make, nothing_leaks};
+use self::operations::{GONE, NEW, OPERATIONS, Operation, directory, run};
+use super::copies::{equal, make, nothing_leaks};
 
 /// Of a volume, at first.
 const SIZE: u64 = 8 << 20;
@@ -49,24 +53,23 @@ fn all(cluster: &Cluster) -> anyhow::Result<()> {
     // `v` begins on the same nodes.
     Volume::create(cluster, "v", SIZE, &["s1", "s2"])?;
     run(cluster, GONE)?;
-    let medium = base.attach_socket()?;
-    let held = base.fill(&medium, 512)?;
-    base.detach(CLIENT)?;
+    let held = fill(base)?;
     make(cluster, "base", "kept")?;
     let mut tried = BTreeSet::new();
     let asked = |operation: &&Operation| only.is_none_or(|word| operation.name.contains(word));
     for operation in OPERATIONS.iter().filter(asked) {
         let begun = Instant::now();
-        let mut points =
-            round(cluster, operation, None).with_context(|| format!("{}, undisturbed", operation.name))?;
+        let round = |death| round(cluster, operation, &held, death);
+        let mut points = round(Death::None).with_context(|| format!("{}, undisturbed", operation.name))?;
+        round(Death::Leader).with_context(|| format!("{}: the leader dies", operation.name))?;
         if !every {
             points.retain(|(_, point)| tried.insert(point.clone()));
         }
         let (mut missed, count) = (Vec::new(), points.len());
-        for (node, point) in points {
+        for (node, point) in &points {
             let at = || format!("{}: {node} dies at {point}", operation.name);
             let dies = || {
-                let passed = round(cluster, operation, Some((&node, &point))).with_context(at)?;
+                let passed = round(Death::At(node, point)).with_context(at)?;
                 anyhow::Ok(passed.contains(&(node.clone(), point.clone())))
             };
             // An engine may have been started on another node, and pools are looked at now and then.
@@ -121,23 +124,74 @@ fn kept(cluster: &Cluster, base: &Volume<'_>, mut held: History) -> anyhow::Resu
     Ok(held)
 }
 
+/// Writes the same into every volume.
+fn fill(volume: Volume<'_>) -> anyhow::Result<History> {
+    let held = volume.fill(&volume.attach_socket()?, 512)?;
+    volume.detach(CLIENT)?;
+    Ok(held)
+}
+
+/// Every copy of every volume and snapshot holds what [`fill`] wrote; `v` zeroes, unless it was `filled`.
+fn all_hold(cluster: &Cluster, held: &History, filled: bool) -> anyhow::Result<()> {
+    let (blank, all) = (History::new(0, held.slots().count()), Filter::default());
+    for shown in cluster.run(cluster.client().volumes(&all))? {
+        let held = if shown.name == "v" && !filled {
+            &blank
+        } else {
+            held
+        };
+        Volume::of(cluster, &shown.name).copies_hold(held)?;
+    }
+    for one in cluster.run(cluster.client().snapshots(&all))? {
+        if one.state == SnapshotState::Ready {
+            let mut bytes = Cursor::new(equal(cluster, &one)?);
+            let read = |offset, into: &mut [u8]| {
+                bytes.set_position(offset);
+                Ok(bytes.read_exact(into)?)
+            };
+            let checked = held.clone().check(read);
+            checked.with_context(|| format!("{}@{}", one.volume, one.name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Who dies in an operation.
+#[derive(Clone, Copy)]
+enum Death<'a> {
+    None,
+    /// When it has taken the wish.
+    Leader,
+    /// This satellite, at this point.
+    At(&'a str, &'a str),
+}
+
 /// Runs an operation to its end, with a death in it; the points that it passed.
 fn round(
     cluster: &Cluster,
     operation: &Operation,
-    death: Option<(&str, &str)>,
+    held: &History,
+    death: Death<'_>,
 ) -> anyhow::Result<BTreeSet<(String, String)>> {
     for command in operation.prepare {
         run(cluster, command)?;
+        if *command == NEW {
+            fill(Volume::of(cluster, "v"))?;
+        }
     }
     cluster.points_passed()?;
-    if let Some((node, point)) = death {
+    if let Death::At(node, point) = death {
         cluster.die_at(node, point)?;
     }
+    let leader = cluster.leader()?;
     run(cluster, operation.run)?;
+    if let Death::Leader = death {
+        cluster.kill(&[&leader])?;
+        cluster.start_again(&[&leader])?;
+    }
     let mut died = false;
     wait::that(wait::LONG, "it is over", || {
-        if let Some((node, _)) = death
+        if let Death::At(node, _) = death
             && !died
             && cluster.pid(node).is_none()
         {
@@ -146,7 +200,7 @@ fn round(
         }
         Ok((operation.over)(cluster))
     })?;
-    if let Some((node, _)) = death {
+    if let Death::At(node, _) = death {
         // It may be the last step that kills it, when all is done for everybody else.
         if !died && cluster.has_died(node)? {
             wait::until(LATE, "the node is gone", || Ok(cluster.pid(node).is_none()))?;
@@ -157,6 +211,7 @@ fn round(
         })?;
     }
     let passed = cluster.points_passed()?;
+    all_hold(cluster, held, operation.prepare.contains(&NEW))?;
     for command in operation.clear {
         run(cluster, command)?;
     }

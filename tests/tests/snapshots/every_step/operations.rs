@@ -6,7 +6,8 @@ use std::path::PathBuf;
 
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{
-    AttachmentState, PoolState, ReplicaState, ScrubState, SnapshotCopyState, SnapshotState, VolumeState,
+    AttachmentState, NodeState, PoolState, ReplicaState, ScrubState, SnapshotCopyState, SnapshotState,
+    VolumeState,
 };
 use stor_tests::cluster::Cluster;
 
@@ -29,7 +30,8 @@ pub(super) struct Operation {
     pub(super) clear: &'static [&'static [&'static str]],
 }
 
-const NEW: &[&str] = &[
+/// Makes `v`, which is then written to.
+pub(super) const NEW: &[&str] = &[
     "volume",
     "create",
     "v",
@@ -57,16 +59,28 @@ pub(super) fn directory(cluster: &Cluster) -> PathBuf {
     cluster.dir().join("s3/more")
 }
 
+/// No commands of `storctl`: the satellite of s3 dies, and comes back.
+const AWAY: &[&str] = &["away"];
+const BACK: &[&str] = &["back"];
+
 /// Runs a command of the table.
-pub(super) fn run(cluster: &Cluster, command: &[&str]) -> anyhow::Result<String> {
+pub(super) fn run(cluster: &Cluster, command: &[&str]) -> anyhow::Result<()> {
+    if command == AWAY {
+        cluster.kill(&["s3"])?;
+        return cluster.wait_node("s3", NodeState::Offline);
+    }
+    if command == BACK {
+        cluster.start_again(&["s3"])?;
+        return cluster.wait_node("s3", NodeState::Online);
+    }
     let directory = directory(cluster).display().to_string();
     let words = command.iter();
     let words = words.map(|word| if *word == DIR { directory.as_str() } else { *word });
-    copies::run(cluster, &words.collect::<Vec<_>>())
+    copies::run(cluster, &words.collect::<Vec<_>>()).map(drop)
 }
 
 /// `base` is always there, on s1 and s2, with a snapshot `base@kept`.
-pub(super) const OPERATIONS: [Operation; 19] = [
+pub(super) const OPERATIONS: [Operation; 20] = [
     Operation {
         name: "create",
         prepare: &[],
@@ -228,6 +242,18 @@ pub(super) const OPERATIONS: [Operation; 19] = [
             GONE,
             TAKEN,
         ],
+    },
+    Operation {
+        name: "replace what was on a lost node",
+        prepare: &[
+            NEW,
+            FREE,
+            &["replica", "move", "v", "--from", "s1", "--to", "s3"],
+            AWAY,
+        ],
+        run: &["node", "lost", "s3", "--yes", "--no-wait"],
+        over: |cluster| is_on(cluster, "v", &["s1", "s2"]),
+        clear: &[BACK, &["node", "undrain", "s3"], GONE, TAKEN],
     },
     Operation {
         name: "create a pool",
