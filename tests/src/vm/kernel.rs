@@ -59,7 +59,8 @@ fn user_mode(command: &mut Command, kernel: &Path, boot: &Boot<'_>) {
     }
 }
 
-/// One processor: with two, emulated ones hang now and then.
+/// One processor: with two, emulated ones hang now and then. While it works, its clock counts a nanosecond for each instruction,
+/// however long the host takes for that: by the host's clock Stor's own deadlines would pass, 5 s for a snapshot and 10 s for a write.
 fn emulated(command: &mut Command, stock: &Path, boot: &Boot<'_>) {
     let line = format!(
         "console=ttyS0 quiet panic=-1 STOR_INIT={} STOR_MODULES={} STOR_CONSOLE=/dev/ttyS1",
@@ -78,6 +79,7 @@ fn emulated(command: &mut Command, stock: &Path, boot: &Boot<'_>) {
             "-nodefaults",
             "-no-reboot",
         ])
+        .args(["-icount", "shift=0"])
         .args(["-display", "none", "-m", &format!("{}M", boot.setup.memory)])
         .arg("-kernel")
         .arg(stock.join("vmlinuz"))

@@ -263,8 +263,9 @@ fn trim(volume: Volume<'_>, disk: &FileSystem) -> anyhow::Result<()> {
         "dd",
         &["if=/dev/urandom", &of(&file), "bs=1M", "count=64", "conv=fsync"],
     )?;
-    // And what was written before.
+    // And what was written before. A replica that has left the set for being slow gives nothing back before it is in again.
     run_ok("sync", &["-f", &disk.tree().to_string_lossy()])?;
+    volume.wait_in_sync()?;
     let full = used(volume)?;
     ensure!(full.iter().all(|bytes| *bytes >= FILE), "{full:?}");
     fs::remove_file(&file)?;
