@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use sqlx::{Sqlite, SqliteConnection, Transaction};
+use stor_attach_token::Signer;
+use stor_pki::{Connector, Identity};
 use stor_raft::{MemberInfo, Node, ProposeError};
-use stor_right::Signer;
-use stor_trust::{Connector, Identity};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use stor_trust::{
+use stor_pki::{
     Authority, AuthorityError, Believed, Credentials, CredentialsError, Identity, JoinToken, Pin, PrivateKey,
     SecretFileError, Trust, TrustError,
 };
@@ -70,7 +70,7 @@ pub enum IdentityError {
     Lacking,
     /// The cluster took nobody in.
     #[error(transparent)]
-    Join(#[from] stor_trust::JoinError),
+    Join(#[from] stor_pki::JoinError),
 }
 
 /// What a controller shows, and what it makes certificates with.
@@ -125,7 +125,7 @@ impl Papers {
 
     /// Keeps an authority that is to issue certificates as soon as the catalogue says so. Blocks on the disk.
     pub fn keep_successor(&self, authority: &Authority) -> Result<(), IdentityError> {
-        stor_trust::write_secret(&self.dir.join(NEXT), authority.to_pem().as_bytes())?;
+        stor_pki::write_secret(&self.dir.join(NEXT), authority.to_pem().as_bytes())?;
         // Whoever waits for it looks again.
         self.changes.send_modify(|n| *n = n.wrapping_add(1));
         Ok(())
@@ -211,13 +211,13 @@ fn hosts(settings: &Settings) -> Vec<String> {
 
 /// The authority that is to issue certificates next. One that is damaged is sent again.
 fn successor(dir: &Path) -> Result<Option<Authority>, IdentityError> {
-    let pem = stor_trust::read_secret(&dir.join(NEXT))?;
+    let pem = stor_pki::read_secret(&dir.join(NEXT))?;
     Ok(pem.and_then(|pem| Authority::from_pem(&String::from_utf8_lossy(&pem)).ok()))
 }
 
 /// It issues them from now on.
 fn succeed(dir: &Path, authority: &Authority) -> Result<(), IdentityError> {
-    stor_trust::write_secret(&dir.join(AUTHORITY), authority.to_pem().as_bytes())?;
+    stor_pki::write_secret(&dir.join(AUTHORITY), authority.to_pem().as_bytes())?;
     forget_successor(dir);
     tracing::info!(authority = %authority.pin(), "another authority issues certificates now");
     Ok(())
@@ -231,7 +231,7 @@ fn forget_successor(dir: &Path) {
 }
 
 fn authority(path: &Path) -> Result<Option<Authority>, IdentityError> {
-    let Some(pem) = stor_trust::read_secret(path)? else {
+    let Some(pem) = stor_pki::read_secret(path)? else {
         return Ok(None);
     };
     let authority =
@@ -263,7 +263,7 @@ pub fn make_anew(dir: &Path, from: Option<&Path>) -> Result<(), IdentityError> {
             source,
         })?,
     };
-    Ok(stor_trust::write_secret(&path, made.to_pem().as_bytes())?)
+    Ok(stor_pki::write_secret(&path, made.to_pem().as_bytes())?)
 }
 
 /// For a further controller: asks the cluster at `seeds` for both, with a token. Not again where they are there.
@@ -281,10 +281,10 @@ pub async fn join(
     let who = Identity::controller(&settings.name);
     let credentials = ask(seeds, token, &who, &key, &hosts(settings)).await?;
     let trust = Trust::new(credentials.clone())?;
-    let authority = stor_trust::authority(seeds, &trust, &who, JOIN).await?;
+    let authority = stor_pki::authority(seeds, &trust, &who, JOIN).await?;
     credentials.store(&dir.join(IDENTITY))?;
     // Last: with it, this is done.
-    Ok(stor_trust::write_secret(&path, authority.to_pem().as_bytes())?)
+    Ok(stor_pki::write_secret(&path, authority.to_pem().as_bytes())?)
 }
 
 /// Asks until somebody answers: a seed may be about to start.
@@ -294,11 +294,11 @@ async fn ask(
     who: &Identity,
     key: &PrivateKey,
     hosts: &[String],
-) -> Result<Credentials, stor_trust::JoinError> {
+) -> Result<Credentials, stor_pki::JoinError> {
     let deadline = Instant::now() + JOIN;
     loop {
-        match stor_trust::join(seeds, token, who, key, hosts, ATTEMPT).await {
-            Err(error @ stor_trust::JoinError::Unreachable { .. }) if Instant::now() < deadline => {
+        match stor_pki::join(seeds, token, who, key, hosts, ATTEMPT).await {
+            Err(error @ stor_pki::JoinError::Unreachable { .. }) if Instant::now() < deadline => {
                 tracing::warn!(%error, "the cluster cannot be reached yet; asking on");
             }
             joined => return joined,

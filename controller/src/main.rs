@@ -14,8 +14,8 @@ use stor_controller::policy::Policy;
 use stor_controller::restore;
 use stor_controller::server::{self, Running};
 use stor_controller::settings::{Before, Settings, Wanted};
+use stor_pki::JoinToken;
 use stor_raft::Timing;
-use stor_trust::JoinToken;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 #[derive(Debug, Parser)]

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use stor_pki::{Authority, Believed, Caller, Identity, KeyId, PublicKey, Role, Secret};
 use stor_proto::trust as proto;
 use stor_proto::trust::members_server::{Members, MembersServer};
-use stor_trust::{Authority, Believed, Caller, Identity, KeyId, PublicKey, Role, Secret};
 use tonic::{Request, Response, Status};
 
 use crate::catalogue::access::By;

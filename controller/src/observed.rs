@@ -9,13 +9,13 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use stor_pki::Revoked;
 use stor_proto::satellite::{
     Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotCopyState, SnapshotCopyStatus,
     Status,
 };
 use stor_replication::catalogue::VolumeRow;
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, SnapshotId, View, VolumeId};
-use stor_trust::Revoked;
 use tokio::sync::watch;
 use uuid::Uuid;
 

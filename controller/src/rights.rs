@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
+use stor_attach_token::{Seconds, SignedRight, Signer, Statement, Use};
 use stor_replication::catalogue::VolumeRow;
 use stor_replication::ids::{Epoch, SnapshotId, VolumeId};
 use stor_replication::wire::crc32c;
-use stor_right::{Seconds, SignedRight, Signer, Statement, Use};
 
 use crate::catalogue::row::Volume;
 

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stor_pki::JoinToken;
 use stor_raft::{
     InitializeError, JoinError, Node, OpenError, Options, PeerHandler, ProposeError, ServeError, Timing,
 };
-use stor_trust::JoinToken;
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -126,7 +126,7 @@ impl StartError {
             Self::Api { .. }
                 | Self::Peer { .. }
                 | Self::Join(JoinError::Refused { .. })
-                | Self::Identity(IdentityError::Join(stor_trust::JoinError::Refused { .. }))
+                | Self::Identity(IdentityError::Join(stor_pki::JoinError::Refused { .. }))
         )
     }
 }
@@ -180,10 +180,7 @@ pub async fn join(
     token: &JoinToken,
     timing: Timing,
 ) -> Result<Running, StartError> {
-    let seeds: Vec<String> = seeds
-        .iter()
-        .map(|seed| stor_trust::bare(seed).to_owned())
-        .collect();
+    let seeds: Vec<String> = seeds.iter().map(|seed| stor_pki::bare(seed).to_owned()).collect();
     // Before the token is used.
     check_ports(settings.api_listen, settings.peer_listen).await?;
     identity::join(dir, &settings, &seeds, token).await?;

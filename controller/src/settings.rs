@@ -386,7 +386,7 @@ fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Setti
 
 fn address(given: Option<&str>, listen: SocketAddr, flag: &'static str) -> Result<String, SettingsError> {
     match given {
-        Some(address) => Ok(stor_trust::bare(address).to_owned()),
+        Some(address) => Ok(stor_pki::bare(address).to_owned()),
         None if listen.ip().is_unspecified() => Err(SettingsError::NoAddress { listen, flag }),
         None => Ok(listen.to_string()),
     }

@@ -8,12 +8,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use stor_attach_token::PublicKey;
+use stor_pki::{Caller, Role};
 use stor_proto::peer::keys_client::KeysClient;
 use stor_proto::peer::keys_server::{Keys, KeysServer};
 use stor_proto::peer::{KeyReply, KeyRequest};
 use stor_raft::MemberInfo;
-use stor_right::PublicKey;
-use stor_trust::{Caller, Role};
 use tonic::{Request, Response, Status};
 
 use crate::catalogue::row::Signer;

@@ -8,8 +8,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use stor_right::{KeyError, Signer};
-use stor_trust::SecretFileError;
+use stor_attach_token::{KeyError, Signer};
+use stor_pki::SecretFileError;
 use thiserror::Error;
 
 const FILE: &str = "signing-key.p8";
@@ -54,7 +54,7 @@ pub fn open(dir: &Path) -> Result<Signer, SigningKeyError> {
         Err(error) => return Err(failed("read", &path)(error)),
     }
     let (signer, secret) = Signer::generate().map_err(SigningKeyError::Make)?;
-    stor_trust::write_secret(&path, &secret)?;
+    stor_pki::write_secret(&path, &secret)?;
     tracing::info!(key = %signer.public().id(), "a key to sign rights with was made");
     Ok(signer)
 }

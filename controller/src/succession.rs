@@ -18,10 +18,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use stor_pki::{Authority, AuthorityError, Believed, Pin, fingerprint};
 use stor_proto::trust::members_client::MembersClient;
 use stor_proto::trust::{Succeeded, Successor};
 use stor_raft::MemberInfo;
-use stor_trust::{Authority, AuthorityError, Believed, Pin, fingerprint};
 use thiserror::Error;
 use tonic::Status;
 
@@ -104,7 +104,7 @@ pub async fn begin(cluster: &Arc<Cluster>) -> Result<(), BeginError> {
     let of = Succession {
         new: new.certificate_pem(),
         old: old.certificate_pem(),
-        bridge: stor_trust::certificate_pem(&new.bridge(&old)?),
+        bridge: stor_pki::certificate_pem(&new.bridge(&old)?),
     };
     cluster.propose(Action::PrepareAuthority(of.clone())).await??;
     if !keep(cluster, new.to_pem()).await? {
@@ -155,7 +155,7 @@ async fn keep(cluster: &Arc<Cluster>, pem: &str) -> Result<bool, FollowError> {
 
 async fn next(look: &mut Look) -> Result<Option<Pin>, Trouble> {
     let next = authority::next(look.rows()).await?;
-    let next = next.and_then(|next| stor_trust::certificate_from_pem(&next));
+    let next = next.and_then(|next| stor_pki::certificate_from_pem(&next));
     Ok(next.map(|next| fingerprint(&next)))
 }
 

@@ -10,11 +10,11 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use stor_attach_token::SignedRight;
 use stor_replication::catalogue::{Change, Refusal, VolumeRow};
 use stor_replication::engine::{SnapshotAsk, SnapshotStage};
 use stor_replication::ids::{Epoch, ReplicaId, ScrubRun, SnapshotId, VolumeId};
 use stor_replication::scrub::ScrubAsk;
-use stor_right::SignedRight;
 
 /// Largest message, bytes.
 pub const MAX_MESSAGE: usize = 1 << 20;

@@ -132,7 +132,7 @@ fn controller(text: &str) -> Result<String, String> {
             "controllers speak TLS: an address begins with https://, as in https://10.0.0.1:3369".to_owned(),
         );
     }
-    let address = format!("https://{}", stor_trust::bare(text));
+    let address = format!("https://{}", stor_pki::bare(text));
     match agent::session::endpoint(&address) {
         Ok(_) => Ok(address),
         Err(error) => Err(error.to_string()),

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use stor_trust::{Credentials, CredentialsError, DataStream, Trust, TrustError};
+use stor_pki::{Credentials, CredentialsError, DataStream, Trust, TrustError};
 use thiserror::Error;
 
 use crate::channel::tls::{Tls, TlsError};
@@ -174,8 +174,8 @@ impl IdentityFile {
 #[allow(clippy::unwrap_used, reason = "tests")]
 impl Peers {
     /// A node of the cluster that `authority` is of.
-    pub(crate) fn known_as(node: &str, authority: &stor_trust::Authority) -> Self {
-        let who = stor_trust::Identity::node(node);
+    pub(crate) fn known_as(node: &str, authority: &stor_pki::Authority) -> Self {
+        let who = stor_pki::Identity::node(node);
         let peers = Self::default();
         peers.show(Trust::new(Credentials::issue(authority, &who, &[]).unwrap()).unwrap());
         peers
@@ -185,7 +185,7 @@ impl Peers {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use stor_trust::{Authority, Identity};
+    use stor_pki::{Authority, Identity};
 
     use super::*;
 

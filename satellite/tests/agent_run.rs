@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use fake_controller::{Visit, credentials, leader, visit};
+use stor_pki::Identity;
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
-use stor_trust::Identity;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use uuid::Uuid;

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use fake_controller::{Manner, controller, leader, trust, visit};
+use stor_pki::Identity;
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
 use stor_replication::catalogue::Change;
@@ -20,7 +21,6 @@ use stor_replication::ids::{Epoch, VolumeId};
 use stor_satellite::agent::ask::{self, Asker, Question, Reply};
 use stor_satellite::agent::dial::Dialer;
 use stor_satellite::agent::session::{Ends, Session, run_apart};
-use stor_trust::Identity;
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};

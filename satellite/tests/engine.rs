@@ -16,15 +16,15 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use stor_attach_token::{Keyring, Seconds, SignedRight, Signer, Statement, TrustedKey, Use};
+use stor_pki::{Authority, Credentials, Identity, Trust};
 use stor_replication::catalogue::{Member, MemberState, VolumeRow, decide};
 use stor_replication::ids::{CacheId, ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
-use stor_right::{Keyring, Seconds, SignedRight, Signer, Statement, TrustedKey, Use};
 use stor_satellite::control::{Config, FromEngine, Limits, Report, State, ToEngine, Transport};
 use stor_satellite::peers::Peers;
 use stor_satellite::pool::backing::Room;
 use stor_satellite::replicas::{ReplicaSpec, ReplicaState, Server};
 use stor_transport::nbd::client::Client;
-use stor_trust::{Authority, Credentials, Identity, Trust};
 use tempfile::TempDir;
 use uuid::Uuid;
 

@@ -138,7 +138,7 @@ fn nodes(directory: &Path) -> Option<[Node; 2]> {
     let missing = loopdev::is_available().map_err(|error| error.to_string());
     let missing = missing.and_then(|()| fusemount::is_available().map_err(|error| error.to_string()));
     if let Err(missing) = missing {
-        stor_skip::skipped("one_kernel", missing);
+        stor_test_support::skipped("one_kernel", missing);
         return None;
     }
     let place = directory.join("state");

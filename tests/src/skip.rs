@@ -1,6 +1,6 @@
 //! What a test needs and the cluster can't give.
 
-pub use stor_skip::skipped;
+pub use stor_test_support::skipped;
 
 use crate::cluster::Cluster;
 

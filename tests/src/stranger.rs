@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use rustix::process::Uid;
 use rustix::thread::set_thread_res_uid;
+use stor_pki::{Credentials, DataStream, Trust};
 use stor_replication::ids::{ConfigSeq, Epoch, OpId, ReplicaId, View, VolumeId};
 use stor_replication::wire::{Framed, HEADER, Header, Kind, Status, crc32c};
-use stor_trust::{Credentials, DataStream, Trust};
 
 use crate::cluster::Cluster;
 use crate::volume::Volume;

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::Path;
 
 use stor_api::client::Wish;
-use stor_trust::AccessToken;
+use stor_pki::AccessToken;
 
 use crate::context::Context;
 use crate::failure::{Exit, Failure};

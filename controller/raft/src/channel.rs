@@ -6,8 +6,8 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use stor_pki::{Connector, Role, Trust, TrustError};
 use stor_proto::peer::peer_client::PeerClient;
-use stor_trust::{Connector, Role, Trust, TrustError};
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -117,8 +117,8 @@ pub(crate) fn is_away(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use stor_pki::{Authority, Credentials, Identity, Incoming};
     use stor_proto::peer::HttpRequest;
-    use stor_trust::{Authority, Credentials, Identity, Incoming};
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
     use tokio_stream::StreamExt as _;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use stor_pki::Trust;
 use stor_proto::peer as proto;
-use stor_trust::Trust;
 use tokio::time::Instant;
 
 use crate::channel::{Channels, never_sent};

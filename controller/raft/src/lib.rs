@@ -13,7 +13,7 @@
 //!
 //! Promises: a reply to [`Node::propose`] means that a majority has the command on disk; a database that was
 //! cut off at any moment opens again and continues; a node never runs on files it does not understand.
-//! Members show each other a certificate of the cluster ([`stor_trust`]); nobody else is listened to.
+//! Members show each other a certificate of the cluster ([`stor_pki`]); nobody else is listened to.
 //! Does not do: tenancy, any knowledge of what the commands mean.
 
 mod admission;

@@ -10,7 +10,7 @@ use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{InitializeError as Refusal, RaftError};
 use sqlx::SqlitePool;
-use stor_trust::Incoming;
+use stor_pki::Incoming;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;

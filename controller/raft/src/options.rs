@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use stor_trust::Trust;
+use stor_pki::Trust;
 
 use crate::PeerInfo;
 

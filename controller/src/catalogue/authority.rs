@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use sqlx::{FromRow, SqliteConnection};
-use stor_trust::{Believed, KeyId, Revoked};
+use stor_pki::{Believed, KeyId, Revoked};
 
 use super::load::Result;
 use super::sql;
@@ -69,7 +69,7 @@ pub async fn revoked(conn: &mut SqliteConnection) -> Result<Revoked> {
 /// Whom everybody is to believe; `issuing`: the authority of this controller's file, which counts where the catalogue names none.
 pub async fn believed(conn: &mut SqliteConnection, issuing: &str) -> Result<Believed> {
     let known = authorities(conn).await?;
-    let read = |text: &str| stor_trust::certificate_from_pem(text);
+    let read = |text: &str| stor_pki::certificate_from_pem(text);
     let mut certificates: Vec<_> = known.iter().filter_map(|one| read(&one.certificate)).collect();
     if certificates.is_empty() {
         certificates.extend(read(issuing));

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use stor_attach_token::PublicKey;
 use stor_replication::catalogue::{MemberState, VolumeRow};
 use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
-use stor_right::PublicKey;
 use uuid::Uuid;
 
 use super::command::{

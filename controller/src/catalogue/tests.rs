@@ -269,7 +269,7 @@ fn add_signer(controller: u64, key: u8) -> Action {
     Action::AddSigner {
         controller,
         name: format!("c{controller}"),
-        key: stor_right::PublicKey([key; 32]),
+        key: stor_attach_token::PublicKey([key; 32]),
     }
 }
 

@@ -24,14 +24,14 @@ fn a_certificate_is_as_old_as_it_says_and_not_as_its_file() {
     let then = std::time::SystemTime::now() - Duration::from_hours(24 * 200);
     let who = Identity::controller("c1");
     let old = authority.issue_at(then, &who, &known.public_key().unwrap(), &[]);
-    let old = stor_trust::certificate_pem(&old.unwrap());
+    let old = stor_pki::certificate_pem(&old.unwrap());
     let path = dir.path().join(IDENTITY);
     let text = std::fs::read_to_string(&path).unwrap();
-    let shown = stor_trust::certificate_pem(known.certificate());
+    let shown = stor_pki::certificate_pem(known.certificate());
     std::fs::write(&path, text.replacen(&shown, &old, 1)).unwrap();
 
     let papers = open(dir.path(), &settings).unwrap();
-    let shown = stor_trust::certificate_pem(papers.trust.credentials().certificate());
+    let shown = stor_pki::certificate_pem(papers.trust.credentials().certificate());
     assert_ne!(shown, old, "it would expire before it is renewed");
 }
 
@@ -49,7 +49,7 @@ fn who_is_cut_off_with_an_expired_certificate_makes_another() {
     let old = papers.authority().issue_at(then, &who, &key, &[]).unwrap();
     let path = dir.path().join(IDENTITY);
     let text = std::fs::read_to_string(&path).unwrap();
-    let [shown, old] = [known.certificate(), &old].map(|one| stor_trust::certificate_pem(one));
+    let [shown, old] = [known.certificate(), &old].map(|one| stor_pki::certificate_pem(one));
     std::fs::write(&path, text.replacen(&shown, &old, 1)).unwrap();
     let expired = Credentials::load(&path).unwrap().unwrap();
     papers.trust.replace(expired).unwrap();

@@ -8,7 +8,7 @@ use crate::catalogue::Action;
 use crate::catalogue::command::NodeKind;
 use crate::catalogue::row::{History, Node, Volume, VolumePhase};
 use crate::observed::Observations;
-use stor_trust::Revoked;
+use stor_pki::Revoked;
 
 /// Rows of one command.
 const BATCH: usize = 256;

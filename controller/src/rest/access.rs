@@ -17,8 +17,8 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
+use stor_pki::AccessToken;
 use stor_raft::{Header, HttpRequest};
-use stor_trust::AccessToken;
 
 use super::front::Front;
 use super::problem::Failure;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
-use stor_trust::AccessToken;
+use stor_pki::AccessToken;
 use tokio::time::Instant;
 
 use super::access::wrong;

@@ -18,7 +18,7 @@ use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use socket2::{SockRef, TcpKeepalive};
 use stor_api::client::LOCAL_SOCKET;
-use stor_trust::Trust;
+use stor_pki::Trust;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::time::timeout;
@@ -255,7 +255,7 @@ pub fn local(dir: &Path) -> io::Result<Socket> {
 #[cfg(test)]
 mod tests {
     use axum::routing::get;
-    use stor_trust::{Authority, Credentials, Identity};
+    use stor_pki::{Authority, Credentials, Identity};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
 use stor_api::objects::{JoinToken, JoinTokenSpec, MemberRole};
 use stor_api::problem::Problem;
-use stor_trust::TokenError;
+use stor_pki::TokenError;
 
 use super::answer::{Answer, change};
 use super::extract::{Body, Manner, Params};
@@ -44,7 +44,7 @@ pub(super) async fn create(
     };
     name::check(kind, &spec.name).map_err(Failure::invalid)?;
     let pin = cluster.papers.authority().pin();
-    let token = stor_trust::JoinToken::generate(pin)?;
+    let token = stor_pki::JoinToken::generate(pin)?;
     let expires = format!("{:.3}", Timestamp::now() + GOOD_FOR);
     let action = Action::AddToken(NewToken {
         id: token.id.to_string(),

@@ -53,7 +53,7 @@ pub(super) async fn authority(State(front): State<Arc<Front>>) -> Response {
     let texts = believed
         .authorities
         .iter()
-        .map(|one| stor_trust::certificate_pem(one));
+        .map(|one| stor_pki::certificate_pem(one));
     let text: String = texts.collect();
     ([(header::CONTENT_TYPE, "application/x-pem-file")], text).into_response()
 }

@@ -177,7 +177,7 @@ pub(super) async fn join_token(
     Params(manner): Params<Manner>,
 ) -> Answer {
     let pin = cluster.papers.authority().pin();
-    let token = stor_trust::JoinToken::generate(pin)?;
+    let token = stor_pki::JoinToken::generate(pin)?;
     let action = Action::AddToken(NewToken {
         id: token.id.to_string(),
         secret: token.secret.hash(),

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
 use stor_api::objects::{Audited, NewToken, Page, Token, TokenRole, TokenSpec};
 use stor_api::problem::Problem;
-use stor_trust::AccessToken;
+use stor_pki::AccessToken;
 
 use super::answer::{Answer, change, done, page};
 use super::extract::{At, Body, IfMatch, List, Manner, Params};
@@ -91,7 +91,7 @@ pub(super) async fn create(
     let nonce = match spec.nonce {
         Some(nonce) if NONCE.contains(&nonce.len()) => nonce,
         Some(_) => return Err(Failure::invalid("nonce: 32 to 128 characters are taken")),
-        None => stor_trust::nonce()?,
+        None => stor_pki::nonce()?,
     };
     let pin = cluster.papers.authority().pin();
     let token = AccessToken::of(pin, &spec.name, &nonce);

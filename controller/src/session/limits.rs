@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use stor_pki::Caller;
 use stor_proto::LARGEST_SESSION_MESSAGE;
 use stor_proto::satellite::satellites_server::SatellitesServer;
-use stor_trust::Caller;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};

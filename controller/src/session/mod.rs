@@ -21,12 +21,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::Stream;
+use stor_attach_token::Seconds;
+use stor_pki::{Caller, Identity, KeyId, Role};
 use stor_proto::satellite::satellites_server::Satellites;
 use stor_proto::satellite::{
     Believe, Desired, FromController, FromSatellite, Hello, Welcome, from_controller, from_satellite,
 };
-use stor_right::Seconds;
-use stor_trust::{Caller, Identity, KeyId, Role};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;

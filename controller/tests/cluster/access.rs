@@ -8,7 +8,7 @@ use stor_api::client::{Client, Error, Options};
 use stor_api::objects::{OrphanRemoval, TenantSpec, TokenRole, TokenSpec};
 use stor_controller::catalogue::Action;
 use stor_controller::catalogue::access::{NewApiToken, Role};
-use stor_trust::AccessToken;
+use stor_pki::AccessToken;
 
 use crate::controllers::{Controller, PATIENCE, cluster, http_client, node, pool, trust, until};
 
@@ -181,7 +181,7 @@ async fn a_token_knows_its_cluster_and_ends_at_once_everywhere() {
     ));
     // Its days are counted: none can be made that is over already.
     let authority = controllers[0].running.cluster().papers.authority().pin();
-    let over = AccessToken::of(authority, "over", &stor_trust::nonce().unwrap());
+    let over = AccessToken::of(authority, "over", &stor_pki::nonce().unwrap());
     let made_over = NewApiToken {
         name: "over".into(),
         id: over.id.to_string(),

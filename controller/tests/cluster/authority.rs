@@ -10,8 +10,8 @@ use stor_api::client::Error;
 use stor_api::objects::NodeKind;
 use stor_controller::server::{self, Running};
 use stor_controller::settings::Settings;
+use stor_pki::{Authority, Identity, Revoked, Trust};
 use stor_raft::Timing;
-use stor_trust::{Authority, Identity, Revoked, Trust};
 
 use crate::controllers::{Controller, PATIENCE, cluster, node, trust, until};
 use crate::satellite::Satellite;
@@ -42,7 +42,7 @@ async fn start(dir: &Path) -> Running {
 
 async fn renewed(peers: &[SocketAddr], name: &str, who: &Trust) -> Trust {
     let peers: Vec<String> = peers.iter().map(ToString::to_string).collect();
-    let renewed = stor_trust::renew(&peers, who, &Identity::node(name), &[], PATIENCE).await;
+    let renewed = stor_pki::renew(&peers, who, &Identity::node(name), &[], PATIENCE).await;
     Trust::new(renewed.unwrap()).unwrap()
 }
 
@@ -86,7 +86,7 @@ async fn nodes_are_told_and_get_what_was_agreed_on() {
     client.succeed_authority().await.unwrap();
     let now = client.authority().await.unwrap().fingerprint;
     let k1 = renewed(&peers, "k1", &k1).await;
-    let issued_by = |who: &Trust| stor_trust::fingerprint(&who.credentials().roots()[0]).to_string();
+    let issued_by = |who: &Trust| stor_pki::fingerprint(&who.credentials().roots()[0]).to_string();
     assert_eq!(issued_by(&k1), now);
 
     let files = controllers[0].running.cluster().papers.files.lock().await;

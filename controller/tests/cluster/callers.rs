@@ -6,7 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use stor_api::objects::NodeKind;
-use stor_trust::{Authority, Connector, Credentials, Identity, PrivateKey, Role, Trust};
+use stor_pki::{Authority, Connector, Credentials, Identity, PrivateKey, Role, Trust};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};

@@ -9,8 +9,8 @@ use stor_api::client::{Client, LOCAL_SOCKET, Options};
 use stor_api::objects::{JoinTokenSpec, MemberRole, Node, NodeKind, NodeSpec, PoolSpec};
 use stor_controller::server::{self, Running};
 use stor_controller::settings::{Settings, Wanted};
+use stor_pki::{Identity, JoinToken, PrivateKey, Trust};
 use stor_raft::Timing;
-use stor_trust::{Identity, JoinToken, PrivateKey, Trust};
 use tempfile::TempDir;
 
 use crate::satellite::Satellite;
@@ -61,7 +61,7 @@ pub(crate) fn local(dir: &std::path::Path) -> String {
 pub(crate) fn http_client() -> reqwest::ClientBuilder {
     reqwest::Client::builder()
         .timeout(PATIENCE)
-        .tls_backend_preconfigured(stor_trust::api_client(&[], None).unwrap())
+        .tls_backend_preconfigured(stor_pki::api_client(&[], None).unwrap())
 }
 
 pub(crate) fn client(urls: &[String]) -> Client {
@@ -142,7 +142,7 @@ pub(crate) async fn trust(client: &Client, peers: &[SocketAddr], name: &str) -> 
     let token = token(client, MemberRole::Node, name).await;
     let (who, key) = (Identity::node(name), PrivateKey::generate().unwrap());
     let peers: Vec<String> = peers.iter().map(ToString::to_string).collect();
-    let credentials = stor_trust::join(&peers, &token, &who, &key, &[], PATIENCE)
+    let credentials = stor_pki::join(&peers, &token, &who, &key, &[], PATIENCE)
         .await
         .unwrap();
     Trust::new(credentials).unwrap()

@@ -6,7 +6,7 @@ use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 use stor_api::client::{Client, Filter};
 use stor_api::objects::{SnapshotSpec, SnapshotsSpec, VolumeState};
-use stor_trust::{Identity, PrivateKey};
+use stor_pki::{Identity, PrivateKey};
 
 use crate::access::bearer;
 use crate::controllers::{Controller, PATIENCE, http_client, until};
@@ -220,7 +220,7 @@ pub(crate) async fn are_not_there(controllers: &[Controller], alpha: &str, beta:
     let (who, key) = (Identity::node("new-alpha"), PrivateKey::generate().unwrap());
     let peers = [controllers[0].peer.to_string()];
     let token = join.token.parse().unwrap();
-    stor_trust::join(&peers, &token, &who, &key, &[], PATIENCE)
+    stor_pki::join(&peers, &token, &who, &key, &[], PATIENCE)
         .await
         .unwrap();
 }

@@ -8,9 +8,9 @@ use stor_api::objects::{Health, VolumeAdoption, VolumeState};
 use stor_controller::restore::{FailedRestore, restore};
 use stor_controller::server::{self, Running};
 use stor_controller::settings::{Settings, SettingsError, Wanted};
+use stor_pki::Revoked;
 use stor_proto::satellite::{ReplicaState, ReplicaStatus, Restart, Stored, change_view};
 use stor_raft::Timing;
-use stor_trust::Revoked;
 
 use crate::controllers::{Controller, client, cluster, diskless, local, online, storage, trust, until};
 use crate::satellite::Satellite;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use stor_pki::{Connector, Role, Trust};
 use stor_proto::satellite::satellites_client::SatellitesClient;
 use stor_proto::satellite::{
     Answer, Believe, ChangeView, Desired, Detach, Disk, DiskIdentity, EngineState, EngineStatus,
@@ -12,7 +13,6 @@ use stor_proto::satellite::{
     SnapshotCopyStatus, Status, Stored, TransportProbe, change_view, from_controller, from_satellite,
     request,
 };
-use stor_trust::{Connector, Role, Trust};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;

@@ -7,9 +7,9 @@ use stor_proto::satellite::{
     change_view, request,
 };
 
+use stor_attach_token::{Asked, Keyring, PublicKey, Seconds, TrustedKey};
+use stor_pki::{Credentials, Identity, Trust};
 use stor_replication::ids::{Epoch, VolumeId};
-use stor_right::{Asked, Keyring, PublicKey, Seconds, TrustedKey};
-use stor_trust::{Credentials, Identity, Trust};
 
 use crate::controllers::{cluster, diskless, node, pool, storage, trust, until};
 use crate::satellite::{Satellite, identity};
@@ -435,7 +435,7 @@ fn keyring(satellite: &Satellite) -> Keyring {
 }
 
 /// The statement of a right to a volume and an epoch never opened before, if it is a good one.
-fn granted(keys: &Keyring, right: &[u8], id: &str, epoch: u64) -> Option<stor_right::Statement> {
+fn granted(keys: &Keyring, right: &[u8], id: &str, epoch: u64) -> Option<stor_attach_token::Statement> {
     let asked = Asked {
         node: "k1",
         volume: VolumeId(id.parse().unwrap()),

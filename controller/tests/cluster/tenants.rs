@@ -7,7 +7,7 @@ use stor_api::objects::{
     AttachmentSpec, Health, NodeKind, TenantChange, TenantSpec, TokenRole, TokenSpec, VolumeChange,
     VolumeSpec,
 };
-use stor_trust::{Identity, PrivateKey, Trust};
+use stor_pki::{Identity, PrivateKey, Trust};
 
 use crate::access::bearer;
 use crate::controllers::{Controller, PATIENCE, cluster, node, online, storage, until};
@@ -58,7 +58,7 @@ pub(crate) async fn joined(controllers: &[Controller], tenant: &str, name: &str)
     let peers: Vec<SocketAddr> = controllers.iter().map(|one| one.peer).collect();
     let addresses: Vec<String> = peers.iter().map(ToString::to_string).collect();
     let (who, key) = (Identity::node(name), PrivateKey::generate().unwrap());
-    let credentials = stor_trust::join(&addresses, &token, &who, &key, &[], PATIENCE)
+    let credentials = stor_pki::join(&addresses, &token, &who, &key, &[], PATIENCE)
         .await
         .unwrap();
     let satellite = Satellite::start(name, peers, Trust::new(credentials).unwrap());
@@ -132,9 +132,9 @@ async fn one_does_not_see_what_is_the_others() {
     let peers = [controllers[0].peer.to_string()];
     for name in ["node-beta", "s1"] {
         let key = PrivateKey::generate().unwrap();
-        let stolen = stor_trust::join(&peers, &token, &Identity::node(name), &key, &[], PATIENCE).await;
+        let stolen = stor_pki::join(&peers, &token, &Identity::node(name), &key, &[], PATIENCE).await;
         assert!(
-            matches!(stolen, Err(stor_trust::JoinError::Refused { .. })),
+            matches!(stolen, Err(stor_pki::JoinError::Refused { .. })),
             "{name}"
         );
     }

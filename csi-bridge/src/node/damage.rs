@@ -82,7 +82,10 @@ mod tests {
     #[tokio::test]
     async fn only_what_a_checker_finds_is_damage_where_the_kernel_may_mean_the_device() {
         if let Err(error) = std::process::Command::new("xfs_repair").arg("-V").output() {
-            return stor_skip::skipped("a damaged xfs", format_args!("xfs_repair on the PATH: {error}"));
+            return stor_test_support::skipped(
+                "a damaged xfs",
+                format_args!("xfs_repair on the PATH: {error}"),
+            );
         }
         let file = tempfile::NamedTempFile::new().unwrap();
         let device = file.path();

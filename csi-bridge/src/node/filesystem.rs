@@ -264,7 +264,7 @@ mod tests {
         const MIB: u64 = 1 << 20;
         // Of e2fsprogs, like the others; people who are not root may have to add /usr/sbin.
         if let Err(error) = std::process::Command::new("tune2fs").output() {
-            return stor_skip::skipped(
+            return stor_test_support::skipped(
                 "growth that is cut short",
                 format_args!("tune2fs on the PATH: {error}"),
             );

@@ -133,7 +133,7 @@ mod tests {
         let at = directory.path();
         let mount = || rustix::mount::mount("none", at, "tmpfs", rustix::mount::MountFlags::empty(), None);
         if let Err(error) = mount() {
-            return stor_skip::skipped("staging", format_args!("mounting a file system: {error}"));
+            return stor_test_support::skipped("staging", format_args!("mounting a file system: {error}"));
         }
         let is_mounted = || mounts::at(at).unwrap().is_some();
         let limits = Limits {

@@ -452,7 +452,7 @@ mod tests {
     #[test]
     fn the_way_of_older_kernels_attaches_too() {
         if let Err(error) = is_available() {
-            return stor_skip::skipped("loopdev", error);
+            return stor_test_support::skipped("loopdev", error);
         }
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
         let path = dir.path().join("backing");

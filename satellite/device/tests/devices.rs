@@ -20,13 +20,13 @@ use stor_device::{Buf, Choice, Outcome, Reactor, blockdev};
 
 fn have_loop() -> bool {
     loopdev::is_available()
-        .inspect_err(|error| stor_skip::skipped("devices", error))
+        .inspect_err(|error| stor_test_support::skipped("devices", error))
         .is_ok()
 }
 
 fn have_fuse() -> bool {
     fusemount::is_available()
-        .inspect_err(|error| stor_skip::skipped("devices", error))
+        .inspect_err(|error| stor_test_support::skipped("devices", error))
         .is_ok()
 }
 
@@ -180,7 +180,7 @@ fn a_mounted_device_is_busy() {
         .arg(&attached.0.path)
         .status();
     if !made.as_ref().is_ok_and(std::process::ExitStatus::success) {
-        return stor_skip::skipped("devices", format_args!("mkfs.ext4 is missing ({made:?})"));
+        return stor_test_support::skipped("devices", format_args!("mkfs.ext4 is missing ({made:?})"));
     }
     let at = dir.path().join("mounted");
     fs::create_dir(&at).unwrap();

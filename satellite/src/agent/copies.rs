@@ -9,11 +9,11 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use stor_attach_token::SignedRight;
 use stor_device::extent_map::{self, Space};
 use stor_device::file;
 use stor_proto::satellite as proto;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
-use stor_right::SignedRight;
 
 use super::row::{self, RowError};
 use crate::failure;

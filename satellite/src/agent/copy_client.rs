@@ -4,11 +4,11 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
+use stor_pki::DataStream;
 use stor_replication::ids::{OpId, View};
 use stor_replication::range::ByteRange;
 use stor_replication::recopy::{Digest, Source};
 use stor_replication::wire::{Framed, HEADER, Header, Kind, Status, crc32c};
-use stor_trust::DataStream;
 
 use super::copies::{CopyKey, Holder};
 use crate::peers::Peers;

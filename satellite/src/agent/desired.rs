@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use stor_attach_token::{Keyring, PublicKey, TrustedKey};
 use stor_proto::satellite as proto;
 use stor_replication::engine::SnapshotAsk;
 use stor_replication::ids::{Lineage, ReplicaId, ScrubRun, VolumeId};
 use stor_replication::scrub::ScrubAsk;
-use stor_right::{Keyring, PublicKey, TrustedKey};
 
 use super::copies::{self, CopyKey, Source, WantedCopy};
 use super::row::{self, RowError, Volume};

@@ -7,11 +7,11 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use stor_proto::satellite::Believe;
-use stor_trust::{
+use stor_pki::{
     Believed, Credentials, CredentialsError, GivenError, Identity, JoinError, JoinToken, PrivateKey, Trust,
     TrustError,
 };
+use stor_proto::satellite::Believe;
 use thiserror::Error;
 use tokio::sync::watch;
 
@@ -153,7 +153,7 @@ impl Papers {
     ) -> Result<Credentials, MemberError> {
         let key = PrivateKey::open(&self.key)?;
         let who = Identity::node(&options.node);
-        let credentials = stor_trust::join(&options.controllers, token, &who, &key, &[], limit).await?;
+        let credentials = stor_pki::join(&options.controllers, token, &who, &key, &[], limit).await?;
         credentials.store(&self.identity)?;
         durable::replace(&self.joined, token.id.to_string().as_bytes())?;
         // The next token comes with another key: who has a copy of this one is nobody then.
@@ -229,7 +229,7 @@ impl Papers {
         let mut controllers = dial::load(learnt);
         controllers.extend(options.controllers.iter().cloned());
         let who = Identity::node(&options.node);
-        let renewed = stor_trust::renew(&controllers, trust, &who, &[], JOIN).await?;
+        let renewed = stor_pki::renew(&controllers, trust, &who, &[], JOIN).await?;
         Ok(trust.replace(renewed)?)
     }
 }
@@ -306,7 +306,7 @@ impl OnDisk {
 
 #[cfg(test)]
 mod tests {
-    use stor_trust::{Authority, KeyId};
+    use stor_pki::{Authority, KeyId};
 
     use super::*;
 
@@ -331,7 +331,7 @@ mod tests {
         let draft = dir.path().join("identity.pem.new");
         std::fs::create_dir(&draft).unwrap();
         let key = KeyId("0a".repeat(32));
-        let revoked = stor_trust::Revoked::from_iter([key.clone()]);
+        let revoked = stor_pki::Revoked::from_iter([key.clone()]);
         let believe = Believe {
             authorities: vec![authority.certificate().to_vec()],
             revoked: revoked.to_bytes(),

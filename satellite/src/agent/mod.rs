@@ -31,8 +31,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use stor_pki::Trust;
 use stor_proto::satellite as proto;
-use stor_trust::Trust;
 use thiserror::Error;
 use tokio::sync::{Notify, mpsc, watch};
 

@@ -2,11 +2,11 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use stor_attach_token::{Keyring, Seconds, SignedRight, Signer, Statement, TrustedKey, Use};
+use stor_pki::Authority;
 use stor_replication::ids::{Epoch, Lineage, ReplicaId, SnapshotId, VolumeId};
 use stor_replication::range::ByteRange;
 use stor_replication::recopy::{Digest, Target as _};
-use stor_right::{Keyring, Seconds, SignedRight, Signer, Statement, TrustedKey, Use};
-use stor_trust::Authority;
 use uuid::Uuid;
 
 use super::super::copies::{CopyWish, Holder as Theirs, WantedCopy};

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use stor_attach_token::SignedRight;
 use stor_proto::satellite as proto;
 use stor_replication::catalogue::{
     Change, EjectReason, MAX_REPLICAS, Member, MemberState, Refusal, VolumeRow, decide,
@@ -11,7 +12,6 @@ use stor_replication::catalogue::{
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::range::{MAX_VOLUME, SECTOR};
 use stor_replication::scrub::{Finding, ScrubReport};
-use stor_right::SignedRight;
 use thiserror::Error;
 use uuid::Uuid;
 

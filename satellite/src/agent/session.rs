@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stor_pki::{Connector, Role, Trust};
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
 use stor_proto::satellite::from_satellite::Kind as FromSatellite;
 use stor_proto::satellite::satellites_client::SatellitesClient;
-use stor_trust::{Connector, Role, Trust};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, timeout};

@@ -21,9 +21,9 @@ pub(crate) mod tls;
 use std::io;
 
 use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Piece, Reactor};
+use stor_pki::Wire;
 use stor_replication::body::Body;
 use stor_replication::wire::{HEADER, Header, WireError, crc32c};
-use stor_trust::Wire;
 use thiserror::Error;
 
 pub(crate) use self::frames::Messages;

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use rustls::ClientConnection;
 use stor_device::{BufPool, Choice, Reactor, Shared};
+use stor_pki::{Authority, Identity, data_name};
 use stor_replication::ids::OpId;
-use stor_trust::{Authority, Identity, data_name};
 
 use super::tests::{header, node, trust};
 use super::tls::{Tls, TlsError};

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use rustls::{AlertDescription, CertificateError, ClientConnection, ConnectionTrafficSecrets, Error};
 use stor_device::{BufPool, Piece, Shared};
+use stor_pki::{Authority, Credentials, Identity, Trust, Wire, data_name};
 use stor_replication::ids::{OpId, ReplicaId, View, VolumeId};
 use stor_replication::wire::{Header, Kind, Status, crc32c};
-use stor_trust::{Authority, Credentials, Identity, Trust, Wire, data_name};
 
 use super::frames::Frames;
 use super::tls::{Failed, Tls, TlsError};

@@ -15,8 +15,8 @@ use rustls::client::UnbufferedClientConnection;
 use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{ConnectionState, EncodeError, EncodeTlsData, EncryptError, UnbufferedStatus};
 use stor_device::{Buf, BufPool, Piece, Shared};
+use stor_pki::{Trust, Wire, data_name, node_of};
 use stor_replication::wire::WireError;
-use stor_trust::{Trust, Wire, data_name, node_of};
 use thiserror::Error;
 
 /// What one record carries: four of them fill a buffer of [`CHUNK`].

@@ -326,7 +326,7 @@ mod tests {
     #[test]
     fn only_the_disks_that_are_asked_for_are_looked_at() {
         if let Err(why) = loopdev::is_available() {
-            return stor_skip::skipped("only_the_disks_that_are_asked_for_are_looked_at", why);
+            return stor_test_support::skipped("only_the_disks_that_are_asked_for_are_looked_at", why);
         }
         let directory = tempfile::tempdir().unwrap();
         let attached = ["one", "other"].map(|name| {

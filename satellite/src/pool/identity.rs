@@ -103,7 +103,10 @@ mod tests {
     #[test]
     fn another_disk_of_the_same_size_at_the_same_path_is_another() {
         if let Err(why) = loopdev::is_available() {
-            return stor_skip::skipped("another_disk_of_the_same_size_at_the_same_path_is_another", why);
+            return stor_test_support::skipped(
+                "another_disk_of_the_same_size_at_the_same_path_is_another",
+                why,
+            );
         }
         let directory = tempfile::tempdir().unwrap();
         let attach = |name: &str| {
@@ -129,7 +132,7 @@ mod tests {
             );
             loopdev::detach(device.number, &directory.path().join(turn.to_string())).unwrap();
             if now.number == 0 {
-                return stor_skip::skipped(
+                return stor_test_support::skipped(
                     "another_disk_of_the_same_size_at_the_same_path_is_another",
                     "Linux 5.15",
                 );

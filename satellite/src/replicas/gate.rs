@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
+use stor_attach_token::{Asked, Granted, Keyring, Seconds, Statement};
 use stor_replication::ids::{Epoch, SnapshotId, VolumeId};
 use stor_replication::right::RightRefusal;
 use stor_replication::time::Time;
 use stor_replication::wire::Header;
-use stor_right::{Asked, Granted, Keyring, Seconds, Statement};
 
 /// Between two warnings of refused Opens, whoever they were for.
 const WARN_EVERY: Duration = Duration::from_secs(10);

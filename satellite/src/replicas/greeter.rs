@@ -11,9 +11,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use stor_device::{Completion, Fd};
+use stor_pki::network;
 use stor_replication::ids::ConnId;
 use stor_replication::time::Time;
-use stor_trust::network;
 
 use super::server::{Conn, Loop, RECV, SEND, now};
 use crate::channel::tls::Tls;
@@ -41,7 +41,7 @@ pub(super) struct Greeter {
 #[derive(Debug)]
 struct Guest {
     until: Time,
-    /// See [`stor_trust::network`].
+    /// See [`stor_pki::network`].
     from: Option<IpAddr>,
     /// It was answered once: the rest of the handshake is short.
     answered: bool,
@@ -199,7 +199,7 @@ impl Loop<'_> {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use stor_device::Outcome;
-    use stor_trust::Authority;
+    use stor_pki::Authority;
 
     use super::*;
 

@@ -38,9 +38,9 @@ use thiserror::Error;
 
 pub(crate) use open::unfinished;
 pub(crate) use pre_sync::paths_of as pre_sync_files;
+use stor_attach_token::Keyring;
 use stor_replication::disk::Superblock;
 use stor_replication::ids::{CacheId, Epoch, Lineage, ReplicaId, SnapshotId, View, VolumeId};
-use stor_right::Keyring;
 
 use crate::agent::copies::CopyKey;
 use crate::peers::Peers;

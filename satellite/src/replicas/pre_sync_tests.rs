@@ -66,7 +66,7 @@ fn it_goes_when_a_pool_is_full() {
 fn without_reflink_nothing_is_left() {
     let dir = tempfile::tempdir().unwrap();
     if file::supports_reflink(dir.path()).unwrap() {
-        return stor_skip::skipped(
+        return stor_test_support::skipped(
             "pre_sync without_reflink",
             format_args!("{} has reflink", dir.path().display()),
         );

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 
+use stor_attach_token::Seconds;
 use stor_device::{BufPool, Completion, Fd, Outcome, Reactor, Shared, Sync};
 use stor_replication::disk::PAGE;
 use stor_replication::ids::{ConnId, SnapshotId};
@@ -11,7 +12,6 @@ use stor_replication::replica::{Command, DiskAction, DiskError, Event, Replica, 
 use stor_replication::right::Authorised;
 use stor_replication::time::Time;
 use stor_replication::wire::Header;
-use stor_right::Seconds;
 
 use super::ReplicaSpec;
 use super::filling::Fillings;

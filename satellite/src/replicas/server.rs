@@ -10,6 +10,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use stor_attach_token::Granted;
 use stor_device::{BufPool, Choice, Completion, Fd, Outcome, Reactor, ReactorError, Waker, clock};
 use stor_replication::body::Body;
 use stor_replication::ids::{ConnId, ReplicaId, VolumeId};
@@ -17,7 +18,6 @@ use stor_replication::replica::Event;
 use stor_replication::right::RightRefusal;
 use stor_replication::time::Time;
 use stor_replication::wire::{Header, Kind, Status, flags};
-use stor_right::Granted;
 
 use super::errands::{Errand, says_full, to_be_repeated};
 use super::gate::Gate;

@@ -18,11 +18,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use stor_attach_token::SignedRight;
 use stor_device::blockdev::{self, Claim};
 use stor_proto::satellite::{EngineState, EngineStatus};
 use stor_replication::catalogue::{Change, Member, MemberState, VolumeRow, decide};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
-use stor_right::SignedRight;
 use stor_satellite::agent::ask::{self, Ask, Question, Reply};
 use stor_satellite::agent::desired::{Desired, TransportKind, WantedEngine};
 use stor_satellite::agent::row::Volume;

@@ -6,11 +6,11 @@ use std::pin::Pin;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use stor_pki::{Authority, Credentials, Identity, Incoming, Trust};
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
 use stor_proto::satellite::from_satellite::Kind as FromSatellite;
 use stor_proto::satellite::satellites_server::{Satellites, SatellitesServer};
-use stor_trust::{Authority, Credentials, Identity, Incoming, Trust};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -14,7 +14,7 @@ use crate::storage::{BLOCK, REPLICA, Storage, wait_for};
 #[test]
 fn a_replica_is_opened_anew_when_its_disk_takes_writes_again() {
     if let Some(why) = lossy::missing() {
-        return stor_skip::skipped("a disk that fails", why);
+        return stor_test_support::skipped("a disk that fails", why);
     }
     let place = tempfile::tempdir().unwrap();
     let disk = Disk::mount(place.path()).unwrap();

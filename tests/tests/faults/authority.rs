@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use stor_api::client::{Client, Options};
 use stor_api::objects::{MemberRole, NodeState};
+use stor_pki::{Authority, Credentials, DataStream, Identity, PrivateKey, Trust};
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster, STORAGE};
 use stor_tests::secrets::{Processes, Secrets};
 use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
-use stor_trust::{Authority, Credentials, DataStream, Identity, PrivateKey, Trust};
 
 use crate::{backup, certificates, floods};
 
@@ -100,7 +100,7 @@ pub(crate) fn renews(cluster: &Cluster, node: &str, who: &Trust) -> anyhow::Resu
         .collect();
     let (controllers, who_it_is) = (controllers?, Identity::node(node));
     let limit = Duration::from_secs(3);
-    let renewed = cluster.run(stor_trust::renew(&controllers, who, &who_it_is, &[], limit));
+    let renewed = cluster.run(stor_pki::renew(&controllers, who, &who_it_is, &[], limit));
     Ok(renewed.is_ok())
 }
 

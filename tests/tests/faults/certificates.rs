@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::NodeState;
+use stor_pki::{Authority, Credentials, Identity, Trust, certificate_pem};
 use stor_tests::cluster::{CONTROLLERS, Cluster};
 use stor_tests::wait;
-use stor_trust::{Authority, Credentials, Identity, Trust, certificate_pem};
 
 use crate::authority::{renews, serves};
 

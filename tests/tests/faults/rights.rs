@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::ReplicaState;
+use stor_attach_token::{Seconds, Signer, Statement, Use};
 use stor_replication::disk::{Superblock, decode_superblock};
 use stor_replication::ids::{Epoch, Milestone, ReplicaId, VolumeId};
 use stor_replication::wire::{Header, Kind, Status, crc32c, flags};
-use stor_right::{Seconds, Signer, Statement, Use};
 use stor_tests::cluster::{self, CLIENT, CONTROLLERS, Cluster};
 use stor_tests::stranger::{self, Stranger, reach, right_of, sockets_for_nobody};
 use stor_tests::volume::{self, Volume};

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use sqlx::{Connection, SqliteConnection};
+use stor_pki::{Connector, Identity, Role};
 use stor_proto::peer as proto;
 use stor_proto::peer::peer_client::PeerClient;
-use stor_trust::{Connector, Identity, Role};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 

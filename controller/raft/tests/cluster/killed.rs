@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use futures_util::{StreamExt, stream};
+use stor_pki::Identity;
 use stor_raft::{Node, Options, PeerInfo, Timing};
-use stor_trust::Identity;
 
 use crate::pairs::{PATIENCE, Pairs, free_address, set, trust, value};
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sqlx::{Row, SqliteConnection, SqlitePool};
+use stor_pki::{Authority, Credentials, Identity, Trust};
 use stor_raft::{
     Application, HttpRequest, HttpResponse, Node, Options, PeerHandler, PeerInfo, ProposeError, Timing, join,
 };
-use stor_trust::{Authority, Credentials, Identity, Trust};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 

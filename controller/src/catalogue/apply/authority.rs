@@ -147,7 +147,7 @@ impl Apply<'_> {
             .await?
             .is_some_and(|history| history.unsettled);
         let known = authority::revoked(self.conn).await?;
-        let new = |key: &&String| !known.contains(&stor_trust::KeyId((*key).clone()));
+        let new = |key: &&String| !known.contains(&stor_pki::KeyId((*key).clone()));
         let new: Vec<&String> = keys.iter().filter(new).collect();
         if !unsettled || new.is_empty() {
             return Ok(Outcome::Unchanged);

@@ -1,6 +1,6 @@
 //! The keys rights are signed with: added when a controller comes, retired when it goes.
 
-use stor_right::PublicKey;
+use stor_attach_token::PublicKey;
 
 use super::{Apply, Done, Weight};
 use crate::catalogue::load::{self, integer};

@@ -69,7 +69,7 @@ async fn a_volume_goes_back_with_new_replicas_of_a_new_history() {
 
 /// Replicas of v1 that their nodes are told of, and whether they are to remove them.
 async fn told(c: &mut Catalogue) -> Vec<(u32, bool)> {
-    let (signer, _) = stor_right::Signer::generate().unwrap();
+    let (signer, _) = stor_attach_token::Signer::generate().unwrap();
     let mut told = Vec::new();
     for node in ["s1", "s2"] {
         let issuer = crate::rights::Issuer::new(&signer, node);

@@ -451,7 +451,7 @@ mod tests {
             let ring = match generation.set_up() {
                 Ok(ring) => ring,
                 Err(error) => {
-                    stor_skip::skipped("uring", format_args!("{generation:?} rings: {error}"));
+                    stor_test_support::skipped("uring", format_args!("{generation:?} rings: {error}"));
                     continue;
                 }
             };

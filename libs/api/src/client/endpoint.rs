@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::{Method, RequestBuilder};
-use stor_trust::AccessToken;
+use stor_pki::AccessToken;
 
 use super::{Options, SetupError};
 
@@ -67,7 +67,7 @@ impl Access {
             Some(path) => authorities(path)?,
             None => Vec::new(),
         };
-        let tls = stor_trust::api_client(&authorities, pin).map_err(|source| SetupError::Tls { source })?;
+        let tls = stor_pki::api_client(&authorities, pin).map_err(|source| SetupError::Tls { source })?;
         Ok(Self {
             headers,
             has_token: pin.is_some(),

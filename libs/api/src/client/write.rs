@@ -44,7 +44,7 @@ impl Client {
         // The same again gives the same token: the first answer may be lost.
         let mut spec = spec.clone();
         if spec.nonce.is_none() {
-            spec.nonce = stor_trust::nonce().ok();
+            spec.nonce = stor_pki::nonce().ok();
         }
         self.send(&Wish::CreateToken(&spec), false).await
     }

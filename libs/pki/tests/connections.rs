@@ -4,7 +4,7 @@
 
 use std::io::{Error, ErrorKind};
 
-use stor_trust::{
+use stor_pki::{
     Authority, Believed, Caller, Connector, Credentials, DataStream, Identity, Incoming, PrivateKey, Revoked,
     Role, Secured, Trust, Wire,
 };

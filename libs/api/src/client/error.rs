@@ -33,7 +33,7 @@ pub enum SetupError {
     #[error("connections can't be secured: {source}")]
     Tls {
         /// Why.
-        source: stor_trust::TrustError,
+        source: stor_pki::TrustError,
     },
     /// The CA file holds something else.
     #[error("the CA file {} holds no certificate", path.display())]
@@ -63,7 +63,7 @@ pub enum SetupError {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        source: stor_trust::TokenError,
+        source: stor_pki::TokenError,
     },
     /// The HTTP client could not start.
     #[error("the HTTP client can't start: {source}")]

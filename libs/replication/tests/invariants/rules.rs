@@ -22,7 +22,7 @@ fn root() -> &'static Path {
 
 fn written() -> Written {
     let mut sources = BTreeMap::new();
-    for part in ["satellite", "controller", "tests"] {
+    for part in ["libs", "satellite", "controller", "tests"] {
         collect(&root().join(part), part, &mut sources);
     }
     Written {
@@ -39,7 +39,7 @@ fn collect(folder: &Path, name: &str, sources: &mut BTreeMap<String, String>) {
             collect(&path, &name, sources);
         } else if path.extension().is_some_and(|end| end == "rs") {
             let text = std::fs::read_to_string(&path).unwrap();
-            let is_core = name.starts_with("satellite/replication/src/");
+            let is_core = name.starts_with("libs/replication/src/");
             let names_others =
                 name.ends_with("/main.rs") || name.ends_with("/mod.rs") || path.with_extension("").is_dir();
             if is_core || names_others || text.contains(QUOTE) {
@@ -187,11 +187,11 @@ fn what_is_missing_is_noticed() {
         complains(&format!("quotes {rule}, which"), &broken);
     }
     // A file of tests that is not compiled, and one in which nothing is run, are none.
-    let path = "satellite/replication/tests/invariants/r1_all_members_ack.rs";
+    let path = "libs/replication/tests/invariants/r1_all_members_ack.rs";
     for (rule, parent, module) in [
         (
             "R1",
-            "satellite/replication/tests/invariants/main.rs",
+            "libs/replication/tests/invariants/main.rs",
             "r1_all_members_ack",
         ),
         ("H7", "controller/src/catalogue/tests.rs", "guests"),
@@ -217,7 +217,7 @@ fn places_named_by_the_document_exist() {
         for name in in_backquotes(section) {
             if Path::new(name).extension().is_some_and(|end| end == "rs") {
                 // Of the core, if no other place is told.
-                let core = format!("satellite/replication/src/{name}");
+                let core = format!("libs/replication/src/{name}");
                 let text = sources.get(name).or_else(|| sources.get(&core));
                 let text = text.unwrap_or_else(|| panic!("there is no {name}"));
                 source = Some((name, text));

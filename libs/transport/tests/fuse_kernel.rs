@@ -211,7 +211,7 @@ impl Drop for Mounted {
 }
 
 fn skip<T>(why: &str) -> Option<T> {
-    stor_skip::skipped("fuse_kernel", why);
+    stor_test_support::skipped("fuse_kernel", why);
     None
 }
 
@@ -314,7 +314,7 @@ fn carries_a_loop_device_with_a_file_system() {
 #[test]
 fn another_server_takes_the_connection_over() {
     if let Some(missing) = stor_tests::skip::older_than((6, 9)) {
-        stor_skip::skipped("fuse_kernel::another_server_takes_the_connection_over", missing);
+        stor_test_support::skipped("fuse_kernel::another_server_takes_the_connection_over", missing);
         return;
     }
     let Some(mut mounted) = Mounted::new(false) else {
