@@ -3,8 +3,8 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "satellite.proto",
-        "peer.proto",
-        "trust.proto",
+        "raft.proto",
+        "enrollment.proto",
         "local.proto",
         "csi.proto",
     ];

@@ -9,11 +9,11 @@ use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
 use stor_api::name::{self, Kind};
 use stor_api::size;
 
-use crate::failure::{Exit, Failure};
-use crate::{
-    class, completion, controller, disk, event, node, pool, quickstart, replica, snapshot, tenant, token,
-    volume,
+use crate::commands::{
+    class, completion, controller, disk, event, node, pool, replica, snapshot, tenant, token, volume,
 };
+use crate::error::{Exit, Failure};
+use crate::quickstart;
 
 const AFTER_HELP: &str = "\
 Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 conflict, 5 not authorised, 6 unreachable, 7 timed out.

@@ -7,7 +7,7 @@ use stor_api::client::{Client, Options, Wish, default_url};
 use stor_api::objects::Plan;
 
 use crate::args::Global;
-use crate::failure::Failure;
+use crate::error::Failure;
 use crate::output::Output;
 
 /// One call to the API never takes longer, however long the command may wait for what the call began.

@@ -8,30 +8,16 @@ use std::process::ExitCode;
 use clap::CommandFactory as _;
 
 mod args;
-mod class;
-mod completion;
+pub(crate) mod commands;
 mod context;
-mod controller;
-mod disk;
-mod event;
-mod failure;
-mod join_token;
-mod node;
+mod error;
 mod output;
-mod pool;
 mod quickstart;
-mod replica;
-mod snapshot;
-mod status;
-mod table;
-mod tenant;
-mod token;
-mod volume;
 mod wait;
 
 use args::{Cli, Noun};
 use context::Context;
-use failure::Failure;
+use error::Failure;
 
 fn main() -> ExitCode {
     clap_complete::CompleteEnv::with_factory(Cli::command).complete();
@@ -65,20 +51,20 @@ fn main() -> ExitCode {
 async fn run(cli: Cli) -> Result<(), Failure> {
     let global = cli.global;
     match cli.noun {
-        Noun::Completion { shell } => completion::print(shell),
+        Noun::Completion { shell } => commands::completion::print(shell),
         Noun::Quickstart(args) => Box::pin(quickstart::run(&args, &global)).await,
-        Noun::Status => status::run(&Context::new(&global)?).await,
-        Noun::Node { verb } => Box::pin(node::run(&Context::new(&global)?, verb)).await,
-        Noun::Disk { verb } => disk::run(&Context::new(&global)?, verb).await,
-        Noun::Pool { verb } => Box::pin(pool::run(&Context::new(&global)?, verb)).await,
-        Noun::Class { verb } => Box::pin(class::run(&Context::new(&global)?, verb)).await,
-        Noun::Snapshot { verb } => Box::pin(snapshot::run(&Context::new(&global)?, verb)).await,
-        Noun::Volume { verb } => Box::pin(volume::run(&Context::new(&global)?, verb)).await,
-        Noun::Replica { verb } => Box::pin(replica::run(&Context::new(&global)?, verb)).await,
-        Noun::Controller { verb } => Box::pin(controller::run(&Context::new(&global)?, verb)).await,
-        Noun::Tenant { verb } => tenant::run(&Context::new(&global)?, verb).await,
-        Noun::Token { verb } => token::run(&Context::new(&global)?, verb).await,
-        Noun::Audit { verb } => token::audit(&Context::new(&global)?, verb).await,
-        Noun::Event { verb } => Box::pin(event::run(&Context::new(&global)?, verb)).await,
+        Noun::Status => commands::status::run(&Context::new(&global)?).await,
+        Noun::Node { verb } => Box::pin(commands::node::run(&Context::new(&global)?, verb)).await,
+        Noun::Disk { verb } => commands::disk::run(&Context::new(&global)?, verb).await,
+        Noun::Pool { verb } => Box::pin(commands::pool::run(&Context::new(&global)?, verb)).await,
+        Noun::Class { verb } => Box::pin(commands::class::run(&Context::new(&global)?, verb)).await,
+        Noun::Snapshot { verb } => Box::pin(commands::snapshot::run(&Context::new(&global)?, verb)).await,
+        Noun::Volume { verb } => Box::pin(commands::volume::run(&Context::new(&global)?, verb)).await,
+        Noun::Replica { verb } => Box::pin(commands::replica::run(&Context::new(&global)?, verb)).await,
+        Noun::Controller { verb } => Box::pin(commands::controller::run(&Context::new(&global)?, verb)).await,
+        Noun::Tenant { verb } => commands::tenant::run(&Context::new(&global)?, verb).await,
+        Noun::Token { verb } => commands::token::run(&Context::new(&global)?, verb).await,
+        Noun::Audit { verb } => commands::token::audit(&Context::new(&global)?, verb).await,
+        Noun::Event { verb } => Box::pin(commands::event::run(&Context::new(&global)?, verb)).await,
     }
 }

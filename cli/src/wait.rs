@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::args::Format;
 use crate::context::Context;
-use crate::failure::{Exit, Failure};
+use crate::error::{Exit, Failure};
 use crate::output::note;
 
 /// Time between the first two looks; grows up to [`LONGEST_PAUSE`]. Short, because creating and attaching

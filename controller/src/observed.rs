@@ -14,8 +14,8 @@ use stor_proto::satellite::{
     Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotCopyState, SnapshotCopyStatus,
     Status,
 };
-use stor_replication::catalogue::VolumeRow;
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, SnapshotId, View, VolumeId};
+use stor_replication::volume_row::VolumeRow;
 use tokio::sync::watch;
 use uuid::Uuid;
 

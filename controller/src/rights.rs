@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use stor_attach_token::{Seconds, SignedRight, Signer, Statement, Use};
-use stor_replication::catalogue::VolumeRow;
 use stor_replication::ids::{Epoch, SnapshotId, VolumeId};
+use stor_replication::volume_row::VolumeRow;
 use stor_replication::wire::crc32c;
 
 use crate::catalogue::row::Volume;

@@ -7,14 +7,14 @@
 //!
 //! Neither keeps anything: what is asked for again is answered from what there is.
 
-mod access;
 mod controller;
 mod fields;
 mod identity;
 mod node;
-mod one_at_a_time;
-mod refusal;
+mod operation_lock;
 mod serve;
+mod status_codes;
+mod volume_capability;
 mod wait;
 
 use std::path::PathBuf;

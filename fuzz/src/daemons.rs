@@ -4,10 +4,10 @@ use prost::Message as _;
 use stor_controller::session::wire;
 use stor_proto::satellite as proto;
 use stor_replication::range::MAX_VOLUME;
-use stor_satellite::agent::desired::Desired;
-use stor_satellite::agent::row::Volume;
-use stor_satellite::control::{FromEngine, ToEngine};
-use stor_satellite::pool::disk;
+use stor_satellite::desired::Desired;
+use stor_satellite::desired::volume_row::Volume;
+use stor_satellite::engine_control::{FromEngine, ToEngine};
+use stor_satellite::pool::disk::lsblk;
 
 /// Between an agent and an engine: JSON.
 pub(crate) fn control(input: &[u8]) {
@@ -49,7 +49,7 @@ pub(crate) fn desired(input: &[u8]) {
 
 /// What `lsblk` prints.
 pub(crate) fn disks(input: &[u8]) {
-    if let Ok(disks) = disk::parse(input) {
+    if let Ok(disks) = lsblk::parse(input) {
         assert!(disks.iter().all(|disk| disk.size > 0));
     }
 }

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stor_replication::body::Body;
-use stor_replication::catalogue::{Member, MemberState, VolumeRow};
 use stor_replication::engine::{Command, Engine, Event, LinkId, Request, Start};
 use stor_replication::ids::{
     CacheId, ConfigSeq, Epoch, IoId, Loss, Milestone, OpId, ReplicaId, ScrubRun, View,
 };
-use stor_replication::info::Info;
 use stor_replication::range::ByteRange;
 use stor_replication::scrub::ScrubAsk;
 use stor_replication::time::Time;
+use stor_replication::volume_row::{Member, MemberState, VolumeRow};
+use stor_replication::wire::payloads::Info;
 use stor_replication::wire::{Header, Kind, Status};
 use uuid::Uuid;
 

@@ -104,7 +104,7 @@ mod tests {
             let place = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("libfuzzer");
             let target = std::fs::read_to_string(place.join(&path)).unwrap();
             assert!(
-                target.contains(&format!("stor_fuzz::run(\"{}\"", entry.name)),
+                target.contains(&format!("crate::run(\"{}\"", entry.name)),
                 "{path} runs another entry"
             );
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use stor_replication::body::Body;
 use stor_replication::digest::Digests;
-use stor_replication::disk::{PAGE, PageId, Superblock, encode_page};
 use stor_replication::ids::{CacheId, ConnId, Lineage};
+use stor_replication::metadata_format::{PAGE, PageId, Superblock, encode_page};
 use stor_replication::range::{ByteRange, MAX_VOLUME};
 use stor_replication::replica::{Command, Copied, DiskAction, DiskError, Event, Replica, SnapshotError};
 use stor_replication::time::Time;

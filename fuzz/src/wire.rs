@@ -1,10 +1,10 @@
 //! Frames and payloads of the replication protocol, and pages of a metadata file.
 
-use stor_replication::disk::{
+use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::metadata_format::{
     Copy, PAGE, PageId, Superblock, decode_copy, decode_superblock, encode_page, newest,
 };
-use stor_replication::ids::{ReplicaId, VolumeId};
-use stor_replication::info::{Info, Roster};
+use stor_replication::wire::payloads::{Info, Roster};
 use stor_replication::wire::{Framed, HEADER, MAX_PAYLOAD, crc32c};
 use uuid::Uuid;
 

@@ -19,9 +19,9 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 
-use stor_replication::catalogue::{Change, EjectReason};
 use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
-use stor_satellite::control::{Config, Counters, FromEngine, Report, State, ToEngine};
+use stor_replication::volume_row::{Change, EjectReason};
+use stor_satellite::engine_control::{Config, Counters, FromEngine, Report, State, ToEngine};
 
 struct Engine {
     volume: VolumeId,
@@ -62,7 +62,7 @@ impl Engine {
             forwards: None,
         };
         let fds: Vec<_> = self.fuse.iter().map(|fuse| fuse.as_fd()).collect();
-        stor_device::scm::send_all(stream, &frame(&hello), &fds)?;
+        stor_device::fd_passing::send_all(stream, &frame(&hello), &fds)?;
         if self.config.is_some() {
             self.report(stream)?;
         }

@@ -3,17 +3,21 @@
 
 pub mod agent;
 pub mod attach;
+pub mod catalogue_requests;
 mod channel;
-pub mod control;
-mod data;
-mod defect;
+pub mod desired;
 pub mod engine;
-pub mod failure;
-mod guests;
-pub mod peers;
+pub mod engine_control;
+pub mod failpoint;
+mod multi_attach;
+mod mutations;
+mod payload;
+pub mod peer_tls;
 pub mod pool;
 pub mod quiet;
-pub mod replicas;
+pub mod replica_server;
+pub mod snapshot;
+pub mod state_dir;
 
 // Deliberate defects are for tests: nothing that serves data may be built with them.
 const _: () = assert!(

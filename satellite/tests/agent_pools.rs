@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use stor_replication::ids::{ReplicaId, VolumeId};
-use stor_satellite::pool::disk;
+use stor_satellite::pool::disk::lsblk;
+use stor_satellite::pool::file::replica_files::{ReplicaFiles, finish_deletions, has_volumes};
 use stor_satellite::pool::marker::{self, MARKER, Marker, MarkerError};
-use stor_satellite::pool::replica::{ReplicaFiles, finish_deletions, has_volumes};
 use stor_satellite::pool::{Opener, Pool, PoolError, PoolSpec};
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -421,7 +421,7 @@ fn disks_in_use_say_what_for() {
         {"name":"sdg","type":"disk","size":3000,"model":null,"serial":null,"children":[]},
         {"name":"sdh","type":"disk","size":0},
         {"name":"loop0","type":"loop","size":5},{"name":"zram0","type":"disk","size":5},{"name":"sr0","type":"rom","size":5}]}"#;
-    let disks = disk::parse(listing.as_bytes()).unwrap();
+    let disks = lsblk::parse(listing.as_bytes()).unwrap();
     let seen: Vec<_> = disks
         .iter()
         .map(|disk| (disk.path.as_str(), disk.in_use.as_deref()))
@@ -443,5 +443,5 @@ fn disks_in_use_say_what_for() {
         ("M", true, 1000)
     );
     assert_eq!((disks[1].rotational, disks[1].size), (false, 2000));
-    assert!(disk::parse(b"no json").is_err());
+    assert!(lsblk::parse(b"no json").is_err());
 }

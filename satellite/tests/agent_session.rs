@@ -16,11 +16,11 @@ use fake_controller::{Manner, controller, leader, trust, visit};
 use stor_pki::Identity;
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
-use stor_replication::catalogue::Change;
 use stor_replication::ids::{Epoch, VolumeId};
-use stor_satellite::agent::ask::{self, Asker, Question, Reply};
-use stor_satellite::agent::dial::Dialer;
+use stor_replication::volume_row::Change;
+use stor_satellite::agent::controller_selection::Dialer;
 use stor_satellite::agent::session::{Ends, Session, run_apart};
+use stor_satellite::catalogue_requests::{self, Asker, Question, Reply};
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -37,7 +37,7 @@ struct Satellite {
 impl Satellite {
     fn dial(controllers: &[&str]) -> Self {
         let directory = TempDir::new().unwrap();
-        let (asker, asks) = ask::channel();
+        let (asker, asks) = catalogue_requests::channel();
         let (status, seen) = watch::channel(None);
         let (tell, desired) = mpsc::channel(4);
         let given = controllers.iter().map(|&address| address.to_owned()).collect();
@@ -150,7 +150,7 @@ async fn controllers_of_the_last_session_are_dialled_too() {
     let file = directory.path().join("controllers.json");
     std::fs::write(&file, serde_json::to_string(&[&leads]).unwrap()).unwrap();
     let dialer = Dialer::new(vec!["https://127.0.0.1:1".to_owned()], file);
-    let (_asker, asks) = ask::channel();
+    let (_asker, asks) = catalogue_requests::channel();
     let (_status, status) = watch::channel(None);
     let (desired, _desired) = mpsc::channel(1);
     let hello = proto::Hello::default();
@@ -236,7 +236,7 @@ fn a_session_of_its_own_thread_goes_on_while_the_agent_hangs() {
         .unwrap();
     agent.block_on(async {
         let directory = TempDir::new().unwrap();
-        let (_asker, asks) = ask::channel();
+        let (_asker, asks) = catalogue_requests::channel();
         let (_status, status) = watch::channel(Some(Arc::new(proto::Status::default())));
         let (desired, _desired) = mpsc::channel(1);
         let ends = Ends {

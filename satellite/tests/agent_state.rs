@@ -12,12 +12,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use stor_proto::satellite as proto;
-use stor_replication::catalogue::{Change, EjectReason, MemberState, Refusal, decide};
 use stor_replication::ids::{ConfigSeq, Epoch, Milestone, ReplicaId, View, VolumeId};
-use stor_satellite::agent::desired::{Accepted, Store, StoreError, Wish};
-use stor_satellite::agent::known::{Known, KnownChange, KnownError, KnownPool};
-use stor_satellite::agent::row::{self, RowError, Volume};
-use stor_satellite::agent::state_dir::{MAX_SOCKET_PATH, StateDir, StateDirError};
+use stor_replication::volume_row::{Change, EjectReason, MemberState, Refusal, decide};
+use stor_satellite::agent::inventory::{Known, KnownChange, KnownError, KnownPool};
+use stor_satellite::desired::volume_row::{self, RowError, Volume};
+use stor_satellite::desired::{Accepted, Store, StoreError, Wish};
+use stor_satellite::state_dir::{MAX_SOCKET_PATH, StateDir, StateDirError};
 use tempfile::TempDir;
 use uuid::Uuid;
 
@@ -395,7 +395,10 @@ fn a_refusal_is_told_with_all_its_fields() {
         },
     ];
     for change in changes {
-        assert_eq!(row::refusal(&row, &change), decide(&row, &change).unwrap_err());
+        assert_eq!(
+            volume_row::refusal(&row, &change),
+            decide(&row, &change).unwrap_err()
+        );
     }
     // Judged on an earlier row than the one that came with the answer.
     let change = Change::Add {
@@ -405,7 +408,7 @@ fn a_refusal_is_told_with_all_its_fields() {
     };
     let expected = row.view;
     assert_eq!(
-        row::refusal(&row, &change),
+        volume_row::refusal(&row, &change),
         Refusal::ViewChanged {
             expected,
             current: row.view

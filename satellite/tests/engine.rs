@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use stor_attach_token::{Keyring, Seconds, SignedRight, Signer, Statement, TrustedKey, Use};
 use stor_pki::{Authority, Credentials, Identity, Trust};
-use stor_replication::catalogue::{Member, MemberState, VolumeRow, decide};
 use stor_replication::ids::{CacheId, ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
-use stor_satellite::control::{Config, FromEngine, Limits, Report, State, ToEngine, Transport};
-use stor_satellite::peers::Peers;
+use stor_replication::volume_row::{Member, MemberState, VolumeRow, decide};
+use stor_satellite::engine_control::{Config, FromEngine, Limits, Report, State, ToEngine, Transport};
+use stor_satellite::peer_tls::Peers;
 use stor_satellite::pool::backing::Room;
-use stor_satellite::replicas::{ReplicaSpec, ReplicaState, Server};
+use stor_satellite::replica_server::{ReplicaSpec, ReplicaState, Server};
 use stor_transport::nbd::client::Client;
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -508,7 +508,7 @@ fn a_replica_is_served_only_when_nobody_else_has_its_files() {
 /// What a replica has stored about itself.
 fn superblock(spec: &ReplicaSpec) -> Vec<u8> {
     // Both copies; the rest is holes for a large part.
-    let mut bytes = vec![0; 2 * stor_replication::disk::PAGE];
+    let mut bytes = vec![0; 2 * stor_replication::metadata_format::PAGE];
     std::fs::File::open(&spec.meta)
         .unwrap()
         .read_exact(&mut bytes)

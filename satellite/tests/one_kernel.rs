@@ -20,10 +20,10 @@ use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use stor_device::fusemount::{self, MountOptions};
 use stor_device::loopdev::{self, AttachOptions};
 use stor_replication::ids::VolumeId;
-use stor_satellite::agent::state_dir::{Paths, StateDir};
 use stor_satellite::attach::device::{Devices as _, Ending, Found};
 use stor_satellite::attach::kernel::KernelDevices;
 use stor_satellite::attach::process;
+use stor_satellite::state_dir::{Paths, StateDir};
 use stor_transport::fuse::{self, Answer, Connection, Data};
 use uuid::Uuid;
 

@@ -30,7 +30,7 @@ pub fn may_grow_ext4() -> anyhow::Result<bool> {
 /// Says so when the kernel that runs is older than this.
 pub fn older_than(version: (u32, u32)) -> Option<String> {
     let (major, minor) = version;
-    (stor_device::kernel::version() < version).then(|| format!("Linux {major}.{minor}"))
+    (stor_device::kernel_version::version() < version).then(|| format!("Linux {major}.{minor}"))
 }
 
 /// What a node lacks for a transport, as it says itself; `None` when it lacks nothing.

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::place::{Place, cannot};
+use super::directory::{Place, cannot};
 use super::{LOOK, process};
-use crate::failure::Failure;
+use crate::error::Failure;
 
 /// A script only forks; one that takes longer is stuck.
 const SCRIPT_DEADLINE: Duration = Duration::from_secs(15);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener};
 
 use super::process;
-use crate::failure::{Exit, Failure};
+use crate::error::{Exit, Failure};
 
 /// The REST API's own port; the others follow it.
 const FIRST_API: u16 = 3370;

@@ -9,10 +9,10 @@ use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState, NodeKind, V
 
 use super::LOOK;
 use super::cluster::Cluster;
-use super::fleet::{CLIENT, POOL};
-use crate::failure::Failure;
+use super::topology::{CLIENT, POOL};
+use crate::commands::volume::{attached, created, detached};
+use crate::error::Failure;
 use crate::output::note;
-use crate::volume::{attached, created, detached};
 
 /// The first volume.
 pub(crate) const DEMO: &str = "demo";

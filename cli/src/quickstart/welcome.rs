@@ -5,9 +5,9 @@ use stor_api::objects::{AttachmentState, Volume};
 use stor_api::size;
 
 use super::cluster::Cluster;
-use super::fleet::{CLIENT, POOL};
+use super::topology::{CLIENT, POOL};
 use super::volumes;
-use crate::table::Tone;
+use crate::output::table::Tone;
 
 /// Volumes that are shown; of more it is said how many there are.
 const SHOWN: usize = 10;

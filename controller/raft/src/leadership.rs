@@ -7,7 +7,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::entry::TypeConfig;
+use crate::type_config::TypeConfig;
 use crate::{Application, Node, PeerInfo};
 
 /// Who leads. A view, not a right: another leader may exist already. Before acting on what was read, call

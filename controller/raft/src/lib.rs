@@ -16,56 +16,44 @@
 //! Members show each other a certificate of the cluster ([`stor_pki`]); nobody else is listened to.
 //! Does not do: tenancy, any knowledge of what the commands mean.
 
-mod admission;
 mod application;
-mod channel;
-mod contact;
+mod applied_state;
 mod database;
 mod directory;
-mod entry;
-mod failure;
-mod forward;
-mod identity;
-mod install;
-mod join;
 mod leadership;
+mod leadership_check;
 mod log;
-mod log_file;
-mod log_writer;
-mod machine;
 mod membership;
 mod network;
 mod node;
-mod opening;
 mod options;
 mod peer;
 mod propose;
 mod replay;
 mod restore;
-mod rounds;
-mod service;
 mod snapshot;
-mod state;
-mod transfer;
-mod wire;
+mod startup;
+mod state_machine;
+mod storage_error;
+mod type_config;
 
 #[cfg(test)]
 mod storage_suite;
 
 pub use application::Application;
-pub use channel::LARGEST_ANSWER;
 pub use directory::DirectoryError;
-pub use forward::ForwardError;
-pub use identity::{Listening, who_listens};
-pub use join::{JoinError, join};
 pub use leadership::Leadership;
+pub use membership::join::{JoinError, join};
 pub use membership::{MemberInfo, MembershipError};
+pub use network::channel::LARGEST_ANSWER;
+pub use network::forward::ForwardError;
+pub use network::peer_probe::{Listening, who_listens};
+pub use network::service::PeerHandler;
 pub use node::{InitializeError, Node, ServeError};
-pub use opening::OpenError;
 pub use options::{Options, Timing};
 pub use peer::PeerInfo;
 pub use propose::ProposeError;
 pub use replay::{ReplayError, install_copy, prepare, replay};
 pub use restore::{Origin, RestoreError, discard, examine, restore};
-pub use service::PeerHandler;
+pub use startup::OpenError;
 pub use stor_proto::peer::{Header, HttpRequest, HttpResponse};

@@ -17,18 +17,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use crate::channel::Channels;
-use crate::contact::Contacts;
 use crate::directory::Directory;
-use crate::entry::TypeConfig;
-use crate::machine::Machine;
+use crate::leadership_check::Rounds;
+use crate::log::file;
+use crate::membership::liveness::Contacts;
 use crate::network::Network;
-use crate::opening::{check_positions, open_catalogue, readers, start_log};
+use crate::network::channel::Channels;
+use crate::network::service::PeerService;
 use crate::peer::Seat;
-use crate::rounds::Rounds;
-use crate::service::PeerService;
 use crate::snapshot::{Shelf, copy_database};
-use crate::{Application, Leadership, OpenError, Options, PeerHandler, PeerInfo, leadership, log_file};
+use crate::startup::{check_positions, open_catalogue, readers, start_log};
+use crate::state_machine::Machine;
+use crate::type_config::TypeConfig;
+use crate::{Application, Leadership, OpenError, Options, PeerHandler, PeerInfo, leadership};
 
 /// The wait for tasks and transactions under way when the node stops.
 const STOP: Duration = Duration::from_secs(10);
@@ -126,7 +127,7 @@ impl<A: Application> Node<A> {
             .map_err(OpenError::Timing)?;
         let directory = Directory::open(&options.dir)?;
         let (hold, released) = mpsc::channel(1);
-        let (log, log_state) = log_file::open(&directory.log(), options.peer.id).await?;
+        let (log, log_state) = file::open(&directory.log(), options.peer.id).await?;
         let catalogue = directory.catalogue();
         let (conn, applied) = open_catalogue::<A>(&catalogue).await?;
         let shelf = Arc::new(Shelf::open(&directory.snapshots()).await?);

@@ -99,7 +99,7 @@ impl Timing {
             election_timeout_min: millis(self.election_min),
             election_timeout_max: millis(self.election_max),
             // The whole transfer, not a chunk; chunks have their own deadline.
-            install_snapshot_timeout: millis(crate::transfer::SNAPSHOT_DEADLINE),
+            install_snapshot_timeout: millis(crate::snapshot::transfer::SNAPSHOT_DEADLINE),
             max_payload_entries: 256,
             max_append_entries: Some(512),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(options.snapshot_every),

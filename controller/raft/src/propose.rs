@@ -6,7 +6,7 @@ use openraft::LinearizerOption;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError};
 use tokio::time::Instant;
 
-use crate::entry::{Body, TypeConfig};
+use crate::type_config::{Body, TypeConfig};
 use crate::{Application, Node, PeerInfo};
 
 /// How long [`Node::propose`] and [`Node::linearize`] wait for the cluster; longer than an election.

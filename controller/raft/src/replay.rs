@@ -2,7 +2,7 @@
 
 use sqlx::{Connection, SqliteConnection};
 
-use crate::{Application, state};
+use crate::{Application, applied_state};
 
 /// A replay stopped.
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +28,7 @@ pub enum ReplayError {
 /// Not cancel-safe: await it to the end.
 pub async fn prepare<A: Application>(conn: &mut SqliteConnection) -> Result<(), ReplayError> {
     A::migrator().run_direct(None, conn, false).await?;
-    state::create(conn).await?;
+    applied_state::create(conn).await?;
     Ok(())
 }
 
@@ -54,5 +54,5 @@ pub async fn replay<A: Application>(
 ///
 /// Not cancel-safe: await it to the end.
 pub async fn install_copy(conn: &mut SqliteConnection, path: &std::path::Path) -> Result<(), ReplayError> {
-    Ok(crate::install::install(conn, path).await?)
+    Ok(crate::snapshot::install::install(conn, path).await?)
 }

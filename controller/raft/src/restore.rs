@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 use openraft::impls::leader_id_std::LeaderId;
 use sqlx::{Connection, SqliteConnection};
 
+use crate::applied_state::{self, Applied};
 use crate::database::{self, CATALOGUE, DatabaseError};
 use crate::directory::{Directory, sync_directory};
-use crate::entry::{Membership, StoredMembership, Vote, log_id};
-use crate::log_file::{self, LogFileError};
+use crate::log::file::{self, LogFileError};
 use crate::peer::Seat;
 use crate::snapshot::{self, remove_draft};
-use crate::state::{self, Applied};
+use crate::type_config::{Membership, StoredMembership, Vote, log_id};
 use crate::{Application, DirectoryError, PeerInfo};
 
 /// The new log begins so far above the copy's last entry: no cluster makes as many entries after a backup (it would
@@ -87,7 +87,9 @@ impl From<DatabaseError> for RestoreError {
 pub async fn examine<A: Application>(copy: &Path) -> Result<Origin, RestoreError> {
     let mut conn = database::open_sealed(copy, CATALOGUE).await?;
     database::check_version(&mut conn, copy, A::migrator()).await?;
-    let applied = state::load(&mut conn).await.map_err(database::sqlite(copy))?;
+    let applied = applied_state::load(&mut conn)
+        .await
+        .map_err(database::sqlite(copy))?;
     conn.close().await.map_err(database::sqlite(copy))?;
     origin(&applied)
 }
@@ -121,12 +123,12 @@ pub async fn restore<A: Application>(dir: &Path, me: &PeerInfo, copy: &Path) -> 
         path: directory.log(),
         source: error.into(),
     };
-    let (mut log, found) = log_file::open(&directory.log(), me.id).await.map_err(making)?;
+    let (mut log, found) = file::open(&directory.log(), me.id).await.map_err(making)?;
     let failed = |source: sqlx::Error| RestoreError::Make {
         path: directory.log(),
         source: source.into(),
     };
-    log_file::purge(&mut log, &last).await.map_err(failed)?;
+    file::purge(&mut log, &last).await.map_err(failed)?;
     // No vote is older than the log it stands for: the next election begins after the term of the backup.
     let vote = Vote {
         leader_id: LeaderId {
@@ -135,8 +137,8 @@ pub async fn restore<A: Application>(dir: &Path, me: &PeerInfo, copy: &Path) -> 
         },
         committed: false,
     };
-    log_file::save_vote(&mut log, &vote).await.map_err(failed)?;
-    log_file::checkpoint(&mut log).await.map_err(failed)?;
+    file::save_vote(&mut log, &vote).await.map_err(failed)?;
+    file::checkpoint(&mut log).await.map_err(failed)?;
     log.close().await.map_err(failed)?;
     let seat = Seat {
         peer: me.clone(),
@@ -158,7 +160,7 @@ pub async fn restore<A: Application>(dir: &Path, me: &PeerInfo, copy: &Path) -> 
 async fn begin_anew<A: Application>(
     draft: &Path,
     seat: Seat,
-    last: crate::entry::LogId,
+    last: crate::type_config::LogId,
 ) -> Result<(), RestoreError> {
     // Without a write-ahead log, so that one file remains.
     let options = database::options(draft)
@@ -167,8 +169,8 @@ async fn begin_anew<A: Application>(
     let sqlite = || database::sqlite(draft);
     let mut conn = SqliteConnection::connect_with(&options).await.map_err(sqlite())?;
     database::migrate(&mut conn, draft, A::migrator()).await?;
-    state::create(&mut conn).await.map_err(sqlite())?;
-    let before = state::load(&mut conn).await.map_err(sqlite())?;
+    applied_state::create(&mut conn).await.map_err(sqlite())?;
+    let before = applied_state::load(&mut conn).await.map_err(sqlite())?;
     let id = seat.peer.id;
     let members =
         Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, seat)])).map_err(|error| {
@@ -179,10 +181,10 @@ async fn begin_anew<A: Application>(
         })?;
     let members = StoredMembership::new(Some(last), members);
     let mut transaction = conn.begin().await.map_err(sqlite())?;
-    state::save_membership(&mut transaction, &before.membership, &members)
+    applied_state::save_membership(&mut transaction, &before.membership, &members)
         .await
         .map_err(sqlite())?;
-    state::save_last(&mut transaction, &last)
+    applied_state::save_last(&mut transaction, &last)
         .await
         .map_err(sqlite())?;
     transaction.commit().await.map_err(sqlite())?;

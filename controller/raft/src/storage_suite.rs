@@ -9,13 +9,14 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 
 use crate::application::Application;
+use crate::applied_state;
 use crate::database::{self, CATALOGUE};
-use crate::entry::TypeConfig;
 use crate::log::LogStore;
-use crate::machine::Machine;
-use crate::opening::start_log;
+use crate::log::file;
 use crate::snapshot::Shelf;
-use crate::{log_file, state};
+use crate::startup::start_log;
+use crate::state_machine::Machine;
+use crate::type_config::TypeConfig;
 
 struct Nothing;
 
@@ -40,15 +41,15 @@ impl StoreBuilder<TypeConfig, LogStore, Machine<Nothing>, TempDir> for Builder {
         let dir = tempfile::tempdir().unwrap();
         let (hold, _released) = mpsc::channel(1);
         let log = dir.path().join("log.db");
-        let (conn, log_state) = log_file::open(&log, 1).await.unwrap();
+        let (conn, log_state) = file::open(&log, 1).await.unwrap();
         let store = start_log(&log, conn, &log_state, hold.clone());
         let catalogue = dir.path().join("catalogue.db");
         let mut conn = database::open(&catalogue, CATALOGUE).await.unwrap();
         database::migrate(&mut conn, &catalogue, Nothing::migrator())
             .await
             .unwrap();
-        state::create(&mut conn).await.unwrap();
-        let applied = state::load(&mut conn).await.unwrap();
+        applied_state::create(&mut conn).await.unwrap();
+        let applied = applied_state::load(&mut conn).await.unwrap();
         let snapshots = dir.path().join("snapshots");
         std::fs::create_dir(&snapshots).unwrap();
         let shelf = Arc::new(Shelf::open(&snapshots).await.unwrap());

@@ -12,8 +12,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_proto::satellite::{ReplicaState, Stored};
-use stor_replication::catalogue::MAX_REPLICAS;
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, ReplicaId, View, VolumeId};
+use stor_replication::volume_row::MAX_REPLICAS;
 
 use super::{Findings, Found};
 use crate::catalogue::command::{AdoptedOwner, AdoptedReplica, Adoption, Purpose};

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use stor_proto::satellite::{EngineStatus, ReplicaStatus, Status, Stored};
-use stor_replication::catalogue::{Member, MemberState, VolumeRow};
 use stor_replication::ids::{Lineage, Milestone};
+use stor_replication::volume_row::{Member, MemberState, VolumeRow};
 use uuid::Uuid;
 
 use super::*;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use stor_attach_token::PublicKey;
-use stor_replication::catalogue::Change;
 use stor_replication::ids::{Epoch, ReplicaId, SnapshotId, View, VolumeId};
+use stor_replication::volume_row::Change;
 use uuid::Uuid;
 
 use super::access::{By, NewApiToken};

@@ -4,7 +4,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use stor_replication::catalogue::{Refusal, VolumeRow};
+use stor_replication::volume_row::{Refusal, VolumeRow};
 use thiserror::Error;
 
 /// What applying a command answers.

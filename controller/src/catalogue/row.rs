@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_attach_token::PublicKey;
-use stor_replication::catalogue::{MemberState, VolumeRow};
 use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
+use stor_replication::volume_row::{MemberState, VolumeRow};
 use uuid::Uuid;
 
 use super::command::{

@@ -18,9 +18,9 @@ use std::str::FromStr;
 
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Error, FromRow, Row, SqliteConnection};
-use stor_replication::catalogue::MemberState;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
-use stor_replication::recopy::each_holds_its_own;
+use stor_replication::snapshot_rebuild::each_holds_its_own;
+use stor_replication::volume_row::MemberState;
 use uuid::Uuid;
 
 use super::command::CloneWish;

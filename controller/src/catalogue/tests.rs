@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 
 use sqlx::{AssertSqlSafe, Connection, Executor, SqlSafeStr, SqliteConnection};
-use stor_replication::catalogue::{Change, EjectReason, MemberState, Refusal};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
+use stor_replication::volume_row::{Change, EjectReason, MemberState, Refusal};
 use uuid::Uuid;
 
 use super::command::*;
@@ -197,7 +197,7 @@ fn change(n: u128, change: Change, caller: &str) -> Action {
     }
 }
 
-fn row(reply: Reply) -> stor_replication::catalogue::VolumeRow {
+fn row(reply: Reply) -> stor_replication::volume_row::VolumeRow {
     match reply {
         Ok(Outcome::Row(row)) => *row,
         other => panic!("expected a row, got {other:?}"),

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use stor_replication::catalogue::MAX_REPLICAS;
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::MAX_REPLICAS;
 
 use super::{Node, Place, Refusal, Verdict, Wish, place};
 use crate::catalogue::snapshot::Copy;

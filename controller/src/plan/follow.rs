@@ -1,8 +1,8 @@
 //! What has to be done when a volume's rules change: replicas that fit stay, each of the others is replaced by one that does,
 //! and what is too many goes.
 
-use stor_replication::catalogue::{EjectReason, Member, MemberState};
 use stor_replication::ids::{Milestone, ReplicaId};
+use stor_replication::volume_row::{EjectReason, Member, MemberState};
 
 use super::{Asked, Node, Refusal, Wish, further, placed, survey, take};
 use crate::catalogue::command::{ClassWish, Placement};

@@ -1,5 +1,5 @@
-use stor_replication::catalogue::MemberState;
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::MemberState;
 
 use super::*;
 use crate::catalogue::command::ClassWish;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use stor_proto::satellite::ReplicaState;
-use stor_replication::catalogue::{Change, MemberState, decide};
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::{Change, MemberState, decide};
 
 use crate::catalogue::Action;
 use crate::catalogue::row::{ReplicaPhase, Volume, VolumePhase};

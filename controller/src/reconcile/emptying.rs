@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use stor_replication::catalogue::{MAX_REPLICAS, Member, MemberState};
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::{MAX_REPLICAS, Member, MemberState};
 
 use crate::catalogue::Action;
 use crate::catalogue::command::{ClassWish, Leaving, NodeKind};

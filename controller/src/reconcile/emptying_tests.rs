@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use stor_replication::catalogue::MemberState;
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::MemberState;
 
 use super::emptying::{Empty, Fate, actions, nodes, steps};
 use super::tests::{SECOND, node_row, seen, volume};

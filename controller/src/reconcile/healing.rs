@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use stor_proto::FULL_BELOW;
 use stor_proto::satellite::{EngineState, ReplicaState};
-use stor_replication::catalogue::{Member, MemberState};
 use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::volume_row::{Member, MemberState};
 
 use super::changes::are_there;
 use crate::catalogue::Action;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use stor_replication::catalogue::MemberState;
+use stor_replication::volume_row::MemberState;
 
 use crate::catalogue::Action;
 use crate::catalogue::row::{Class, Volume, VolumePhase};

@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use stor_replication::catalogue::MemberState;
 use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::volume_row::MemberState;
 use uuid::Uuid;
 
 use super::super::tests::{seen, volume};

@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
 use stor_proto::satellite::{EngineStatus, SnapshotCopyStatus, Status};
-use stor_replication::catalogue::{Member, MemberState, VolumeRow};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View};
+use stor_replication::volume_row::{Member, MemberState, VolumeRow};
 
 use super::*;
 use crate::catalogue::command::{Limits, Purpose, VolumeWish};

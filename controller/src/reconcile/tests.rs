@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use stor_proto::satellite::{
     EngineCounters, EngineState, EngineStatus, ReplicaState, ReplicaStatus, Status, SyncProgress,
 };
-use stor_replication::catalogue::{EjectReason, Member, MemberState, VolumeRow};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
+use stor_replication::volume_row::{EjectReason, Member, MemberState, VolumeRow};
 use uuid::Uuid;
 
 use super::decide;

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use stor_api::objects::{Attachment, AttachmentSpec, Page};
 use stor_api::problem::Problem;
-use stor_replication::catalogue::Refusal;
+use stor_replication::volume_row::Refusal;
 
 use super::answer::{Answer, created, cut, done, object, plan};
 use super::extract::{At, Body, List, Manner, Nothing, Params};

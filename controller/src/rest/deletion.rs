@@ -12,7 +12,7 @@ use axum::response::IntoResponse;
 use stor_api::objects::{Deletion, Page, Tombstone, Volume};
 use stor_api::problem::Problem;
 use stor_api::size;
-use stor_replication::catalogue::Refusal;
+use stor_replication::volume_row::Refusal;
 
 use super::answer::{Answer, change, cut, done, plan};
 use super::extract::{At, IfMatch, List, Manner, Params};

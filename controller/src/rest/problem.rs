@@ -4,7 +4,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use stor_api::objects::PlacementVerdict;
 use stor_api::problem::{CONTENT_TYPE, Problem};
-use stor_replication::catalogue::Refusal;
+use stor_replication::volume_row::Refusal;
 
 use crate::catalogue::Refused;
 use crate::catalogue::outcome::Kind;

@@ -6,8 +6,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use stor_api::objects::{ReplicaSpec, Volume};
 use stor_api::problem::Problem;
-use stor_replication::catalogue::Member;
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::Member;
 
 use super::answer::{Answer, plan};
 use super::extract::{At, Body, Manner, Params};

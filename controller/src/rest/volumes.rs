@@ -8,8 +8,8 @@ use axum::http::StatusCode;
 use stor_api::objects::{Page, PlacementVerdict, Replica, Volume, VolumeSpec};
 use stor_api::problem::Problem;
 use stor_api::{name, size};
-use stor_replication::catalogue::MAX_REPLICAS;
 use stor_replication::ids::{Lineage, VolumeId};
+use stor_replication::volume_row::MAX_REPLICAS;
 use uuid::Uuid;
 
 use super::answer::{Answer, created, cut, object, page, plan};

@@ -2,8 +2,8 @@
 
 use sqlx::SqliteConnection;
 use stor_proto::satellite as proto;
-use stor_replication::catalogue::{MemberState, VolumeRow};
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::{MemberState, VolumeRow};
 
 use super::wire::{self, Addresses};
 use crate::catalogue::load::{self, Which};

@@ -1,8 +1,8 @@
 //! Requests of satellites: changes of a volume's view.
 
 use stor_proto::satellite::{self as proto, answer, request};
-use stor_replication::catalogue::{Change, Refusal, VolumeRow};
 use stor_replication::ids::{Epoch, VolumeId};
+use stor_replication::volume_row::{Change, Refusal, VolumeRow};
 
 use super::desired;
 use super::wire::{self, Malformed};

@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
 
 use stor_proto::satellite::{self as proto, change_view};
-use stor_replication::catalogue::{Change, EjectReason, Member, MemberState, Refusal, VolumeRow};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
+use stor_replication::volume_row::{Change, EjectReason, Member, MemberState, Refusal, VolumeRow};
 use uuid::Uuid;
 
 use super::desired::desired;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use stor_proto::satellite as proto;
-use stor_replication::catalogue::{Change, MAX_REPLICAS, MemberState, Refusal, SnapshotTrouble, VolumeRow};
 use stor_replication::ids::{ConfigSeq, Epoch, Milestone, ReplicaId, ScrubRun, SnapshotId, View, VolumeId};
 use stor_replication::scrub::{Finding, ScrubEnd, ScrubReport};
+use stor_replication::volume_row::{Change, MAX_REPLICAS, MemberState, Refusal, SnapshotTrouble, VolumeRow};
 use thiserror::Error;
 use uuid::Uuid;
 

@@ -8,7 +8,7 @@ use stor_api::objects::{
 };
 use stor_api::objects::{Node, Replica, Tombstone, TombstoneState, Volume};
 use stor_api::size;
-use stor_replication::catalogue::EjectReason;
+use stor_replication::volume_row::EjectReason;
 
 use super::emptying;
 use super::history;

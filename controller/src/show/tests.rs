@@ -12,8 +12,8 @@ use stor_proto::satellite::{
     EngineState, EngineStatus, PoolStatus, ReplicaState as Reported, ReplicaStatus, Status as Report,
     SyncProgress,
 };
-use stor_replication::catalogue::{EjectReason, Member, MemberState, VolumeRow};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
+use stor_replication::volume_row::{EjectReason, Member, MemberState, VolumeRow};
 use uuid::Uuid;
 
 use crate::catalogue::command::{Limits, NodeKind, PoolKind, PoolWish, Purpose, VolumeWish};

@@ -5,8 +5,8 @@ use stor_api::objects::{
     Volume, VolumeState,
 };
 use stor_proto::satellite::{EngineState, EngineStatus, ReplicaState as Reported, ReplicaStatus};
-use stor_replication::catalogue::MemberState;
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::MemberState;
 
 use crate::behind;
 use crate::catalogue::command::Purpose;

@@ -8,8 +8,8 @@ use sqlx::{Connection, SqliteConnection};
 use stor_controller::catalogue::command::*;
 use stor_controller::catalogue::{Action, Catalogue, Command};
 use stor_raft::{install_copy, prepare, replay};
-use stor_replication::catalogue::{Change, EjectReason};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
+use stor_replication::volume_row::{Change, EjectReason};
 use uuid::Uuid;
 
 use crate::dump::{dump, nothing};

@@ -15,9 +15,9 @@ use crate::controllers::{PATIENCE, cluster, diskless, node, trust, until};
 use crate::tenants::{joined, tenant_token};
 
 const PROTOCOLS: [&str; 3] = [
-    include_str!("../../../proto/peer.proto"),
+    include_str!("../../../proto/raft.proto"),
     include_str!("../../../proto/satellite.proto"),
-    include_str!("../../../proto/trust.proto"),
+    include_str!("../../../proto/enrollment.proto"),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

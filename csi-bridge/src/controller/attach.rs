@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{Controller, names};
-use crate::access::Access;
 use crate::fields::need;
-use crate::refusal::{gone, status};
+use crate::status_codes::{gone, status};
+use crate::volume_capability::Access;
 use crate::wait::Patience;
 
 /// Volumes that are being taken from nodes. Kept by this process alone: another one waits anew, which harms nobody.

@@ -8,7 +8,7 @@ use tonic::Status;
 use super::Controller;
 use super::parameters::{Parameters, USUAL_REPLICAS};
 use crate::fields::{ZONE, signed};
-use crate::refusal::status;
+use crate::status_codes::status;
 
 impl Controller {
     /// As much as fits into the pools that the parameters allow, by what is promised there, within what the tenant may have.

@@ -18,9 +18,9 @@ use tonic::{Code, Status};
 use super::parameters::{Attributes, Parameters, USUAL_REPLICAS};
 use super::volumes::{at_least, bytes, reason};
 use super::{Controller, names};
-use crate::access::Access;
 use crate::fields::{MKFS_OPTIONS, ZONE, signed};
-use crate::refusal::status;
+use crate::status_codes::status;
+use crate::volume_capability::Access;
 use crate::wait::Patience;
 
 /// Of a volume for which no size is asked.

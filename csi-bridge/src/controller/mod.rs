@@ -5,12 +5,12 @@
 
 mod attach;
 mod capacity;
-mod changes;
 mod create;
-mod groups;
+mod group_snapshots;
 mod modify;
 mod names;
 mod parameters;
+mod snapshot_metadata;
 mod snapshots;
 mod volumes;
 
@@ -21,11 +21,11 @@ use stor_proto::csi;
 use stor_proto::csi::controller_service_capability::rpc::Type;
 use tonic::{Request, Response, Status};
 
-use crate::access::Access;
 use crate::fields::{capabilities, need};
 use crate::identity::Health;
-use crate::one_at_a_time::OneAtATime;
-use crate::refusal::status;
+use crate::operation_lock::OneAtATime;
+use crate::status_codes::status;
+use crate::volume_capability::Access;
 use crate::wait::deadline;
 
 const CAPABILITIES: [Type; 15] = [

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 use super::volumes::page;
 use super::{Controller, names};
 use crate::fields::{need, signed};
-use crate::refusal::{gone, status};
+use crate::status_codes::{gone, status};
 use crate::wait::Patience;
 
 impl Controller {

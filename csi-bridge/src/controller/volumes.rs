@@ -9,7 +9,7 @@ use tonic::Status;
 
 use super::{Controller, names};
 use crate::fields::{need, signed};
-use crate::refusal::{gone, not_grown, status};
+use crate::status_codes::{gone, not_grown, status};
 use crate::wait::Patience;
 
 impl Controller {

@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tonic::Status;
 
-use super::damage;
+use super::corruption;
 
 /// Longer than a file system in use takes to grow on a volume that answers; Kubernetes asks again before.
 const PATIENCE: Duration = Duration::from_mins(30);
@@ -197,7 +197,7 @@ fn judge(device: &Path, output: &Output) -> Result<(), Status> {
             tracing::warn!(device = %device.display(), said = said(output), "the file system had errors, which are mended");
             Ok(())
         }
-        Some(code) if code & 4 != 0 => Err(damage::told(device, "e2fsck", &output.status, &said(output))),
+        Some(code) if code & 4 != 0 => Err(corruption::told(device, "e2fsck", &output.status, &said(output))),
         _ => Err(Status::unavailable(format!(
             "e2fsck could not look at {} ({}): {}",
             device.display(),

@@ -8,15 +8,15 @@
 //! Nothing is kept here: what is mounted where is asked of the kernel, whose device is which of the satellite, and whether a
 //! file system may be made of the catalogue. So every call can be repeated, after a restart too. Taking away needs the kernel alone.
 
-mod damage;
+mod corruption;
 mod filesystem;
 mod mounts;
 mod publish;
 mod satellite;
 mod stage;
-mod staging;
+mod stage_tracker;
 mod unmount;
-mod usage;
+mod volume_stats;
 
 use std::path::Path;
 use std::time::Duration;
@@ -28,11 +28,11 @@ use tonic::{Request, Response, Status};
 
 use crate::fields::{self, ZONE, need, path};
 use crate::identity::Health;
-use crate::one_at_a_time::{OneAtATime, Turn};
+use crate::operation_lock::{OneAtATime, Turn};
 use crate::wait::Patience;
 use crate::wait::deadline;
 use satellite::Satellite;
-use staging::Stagings;
+use stage_tracker::Stagings;
 use unmount::Unmounts;
 
 const CAPABILITIES: [Type; 5] = [

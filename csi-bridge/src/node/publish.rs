@@ -11,8 +11,8 @@ use tonic::Status;
 use super::satellite::Device;
 use super::stage::unreadable;
 use super::{Node, mounts};
-use crate::access::Access;
 use crate::fields::{need, path, signed};
+use crate::volume_capability::Access;
 use crate::wait::Patience;
 
 impl Node {

@@ -18,10 +18,10 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::satellite::Device;
-use super::staging::{Hold, Staging};
-use super::{Node, damage, filesystem, mounts};
-use crate::access::{Access, Mount};
+use super::stage_tracker::{Hold, Staging};
+use super::{Node, corruption, filesystem, mounts};
 use crate::fields::{MKFS_OPTIONS, need, path};
+use crate::volume_capability::{Access, Mount};
 use crate::wait::Patience;
 
 /// A device that serves is there in this time.
@@ -171,7 +171,7 @@ impl Node {
                      its node ended, and its last changes are in its journal; use it writable once"
                 )));
             }
-            damage::look(&device.path, kind, &error, hold.staging.unwanted()).await?;
+            corruption::look(&device.path, kind, &error, hold.staging.unwanted()).await?;
             return Err(Status::unavailable(format!(
                 "cannot mount volume {volume} at {}: {error}",
                 staging.display()

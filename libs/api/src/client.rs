@@ -23,15 +23,15 @@ mod download;
 mod endpoint;
 mod error;
 mod events;
+mod mutation;
 mod read;
-mod wish;
 mod write;
 
 pub use download::DownloadError;
 pub use endpoint::LOCAL_SOCKET;
 pub use error::{Error, SetupError, Tried};
 pub use events::EventStream;
-pub use wish::Wish;
+pub use mutation::Wish;
 
 use endpoint::{Access, Endpoint};
 
@@ -160,7 +160,7 @@ impl Client {
             ("tenant", &filter.tenant),
         ] {
             if let Some(value) = value {
-                query = format!("{query}&{key}={}", wish::segment(value));
+                query = format!("{query}&{key}={}", mutation::segment(value));
             }
         }
         let mut items = Vec::new();
@@ -177,7 +177,7 @@ impl Client {
                 .await?;
             items.extend(page.items);
             match page.next {
-                Some(next) => after = format!("&after={}", wish::segment(&next)),
+                Some(next) => after = format!("&after={}", mutation::segment(&next)),
                 None => return Ok(items),
             }
         }

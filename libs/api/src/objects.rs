@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-mod member;
+mod enrollment;
 mod node;
 mod pool;
 mod snapshot;
@@ -13,7 +13,7 @@ mod tenant;
 mod token;
 mod volume;
 
-pub use member::{Authority, AuthorityBehind, JoinToken, JoinTokenSpec, MemberRole, TokenRenewed};
+pub use enrollment::{Authority, AuthorityBehind, JoinToken, JoinTokenSpec, MemberRole, TokenRenewed};
 pub use node::{Disk, Mount, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec, NodeState, Transport};
 pub use pool::{Class, ClassSpec, Orphan, OrphanRemoval, Pool, PoolChange, PoolSpec, PoolState};
 pub use snapshot::{

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use ring::signature::{ED25519, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
+use stor_replication::authorization::{Authorised, RightRefusal};
 use stor_replication::ids::{Epoch, VolumeId};
-use stor_replication::right::{Authorised, RightRefusal};
 use thiserror::Error;
 
-use crate::{KeyId, Seconds, Statement, Use, statement};
+use crate::{KeyId, Seconds, Statement, Use, claims};
 
 /// How far the clock of a replica's node may be from the controllers'. Beyond it, nothing new can be attached
 /// there; what is attached goes on.
@@ -98,7 +98,7 @@ pub struct Asked<'a> {
     pub volume: VolumeId,
     /// Its epoch.
     pub epoch: Epoch,
-    /// The highest epoch this replica was opened for before ([`stor_replication::disk::Superblock::fence`]).
+    /// The highest epoch this replica was opened for before ([`stor_replication::metadata_format::Superblock::fence`]).
     pub fenced: Epoch,
 }
 
@@ -135,7 +135,7 @@ impl Keyring {
     /// controller may be there to renew anything. An older epoch is the core's to refuse (R5).
     //= docs/replication.md#R14
     pub fn verify(&self, right: &[u8], asked: Asked<'_>, now: Seconds) -> Result<Granted, RightRefusal> {
-        let parsed = statement::parse(right)?;
+        let parsed = claims::parse(right)?;
         let trusted = self.0.iter().find(|trusted| trusted.key.id() == parsed.key);
         let trusted = trusted.ok_or(RightRefusal::UnknownKey)?;
         let statement = parsed.statement;
@@ -183,7 +183,7 @@ impl Keyring {
         node: &str,
         volume: VolumeId,
     ) -> Result<Statement, RightRefusal> {
-        let parsed = statement::parse(right)?;
+        let parsed = claims::parse(right)?;
         let trusted = self.0.iter().find(|trusted| trusted.key.id() == parsed.key);
         let trusted = trusted.ok_or(RightRefusal::UnknownKey)?;
         let statement = parsed.statement;

@@ -12,9 +12,9 @@
 //! whatever comes from outside is refused by value, never by a panic. Does not: open files or sockets, or say
 //! who may attach what; that is the catalogue's.
 
+mod claims;
 mod keyring;
 mod signer;
-mod statement;
 #[cfg(test)]
 mod tests;
 
@@ -23,9 +23,9 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
+pub use claims::{KeyId, MAX_NODE, MAX_RIGHT, Statement, Use};
 pub use keyring::{Asked, Granted, KeyTextError, Keyring, MAX_KEYS, PublicKey, SKEW, TrustedKey};
 pub use signer::{KeyError, Signer};
-pub use statement::{KeyId, MAX_NODE, MAX_RIGHT, Statement, Use};
 
 /// A moment by a wall clock, in seconds since 1970, UTC.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
+use stor_replication::authorization::RightRefusal;
 use stor_replication::ids::{Epoch, VolumeId};
-use stor_replication::right::RightRefusal;
 use uuid::Uuid;
 
 use super::*;
@@ -59,7 +59,7 @@ fn a_right_opens_its_volume_under_its_epoch() {
         .unwrap();
     assert_eq!(granted.statement, statement());
     #[expect(clippy::disallowed_methods, reason = "to compare with")]
-    let expected = stor_replication::right::Authorised::checked(VOLUME, Epoch(5));
+    let expected = stor_replication::authorization::Authorised::checked(VOLUME, Epoch(5));
     assert_eq!(granted.authorised, expected);
     assert_eq!(
         right,

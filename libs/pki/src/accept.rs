@@ -17,7 +17,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::server::Connected;
 
-use crate::crowd::{Crowd, Place};
+use crate::preauth_limit::{Crowd, Place};
 use crate::{Caller, Trust};
 
 /// For a handshake; on a LAN it takes a few milliseconds. Longer than a busy machine needs.

@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use thiserror::Error;
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::authority::{EARLIER, LIFETIME};
+use crate::ca::{EARLIER, LIFETIME};
 use crate::{
     Authority, AuthorityError, Believed, Identity, KeyId, Revoked, SecretFileError, read_secret, write_secret,
 };

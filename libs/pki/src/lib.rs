@@ -13,37 +13,37 @@
 //! connections are open. Does not: decide what somebody may do, or keep tokens; that is the catalogue's.
 
 mod accept;
-mod authority;
-mod believed;
-mod caller;
+mod ca;
 mod connect;
 mod credentials;
-mod crowd;
-mod data;
 mod data_stream;
-mod direct;
+mod data_tls;
+mod enrollment;
 mod identity;
-mod join;
+mod peer_identity;
+mod preauth_limit;
 mod secret_file;
 mod tls;
 mod token;
+mod trust_bundle;
+mod verifier;
 
 pub use accept::{Incoming, Secured};
-pub use authority::{Authority, AuthorityError};
-pub use believed::{Believed, Revoked};
-pub use caller::{Caller, KeyId};
+pub use ca::{Authority, AuthorityError};
 pub use connect::Connector;
 pub use credentials::{
     Credentials, CredentialsError, PrivateKey, PublicKey, certificate_from_pem, certificate_pem,
 };
-pub use crowd::network;
-pub use data::{Wire, data_name, node_of};
 pub use data_stream::DataStream;
+pub use data_tls::{Wire, data_name, node_of};
+pub use enrollment::{JoinError, authority, join, renew};
 pub use identity::{Identity, Role};
-pub use join::{JoinError, authority, join, renew};
+pub use peer_identity::{Caller, KeyId};
+pub use preauth_limit::network;
 pub use secret_file::{SecretFileError, read as read_secret, write as write_secret};
 pub use tls::{Trust, TrustError, api_client};
 pub use token::{AccessToken, GivenError, JoinToken, Pin, Secret, TokenError, TokenId, fingerprint, nonce};
+pub use trust_bundle::{Believed, Revoked};
 
 /// `host:port` out of an address as people give it: `https://host:port`, with or without what is around.
 pub fn bare(address: &str) -> &str {

@@ -14,8 +14,8 @@ use rustls::{
 };
 use thiserror::Error;
 
-use crate::data::DataSettings;
-use crate::direct::Direct;
+use crate::data_tls::DataSettings;
+use crate::verifier::Direct;
 use crate::{Believed, Credentials, Pin, Role};
 
 /// HTTP/2, which gRPC speaks.

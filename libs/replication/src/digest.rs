@@ -8,8 +8,8 @@
 //! digest, zero where it has none; little-endian. A list may end before the range does: reading takes time, and
 //! writers wait for it.
 
-use crate::info::Reader;
 use crate::range::{BLOCK, ByteRange, SECTOR};
+use crate::wire::payloads::Reader;
 
 /// Longest range asked for at once.
 pub const MAX_RANGE: u32 = 16 << 20;

@@ -7,18 +7,18 @@
 pub mod blockdev;
 pub mod buffer;
 pub mod clock;
+pub mod device_mapper;
 mod devnode;
 pub mod extent_map;
+pub mod fd_passing;
 pub mod file;
 pub mod fusemount;
-pub mod kernel;
+pub mod kernel_version;
 pub mod loopdev;
-pub mod mapper;
 pub mod nbddev;
 mod netlink;
 pub mod process;
 pub mod reactor;
-pub mod scm;
 pub mod ublk;
 
 pub use buffer::{Buf, BufPool, Shared};

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use crate::failure;
+use crate::failpoint;
 
 /// End of the name of a file that is being written. One found later is what a crash left.
 pub const TEMPORARY: &str = ".new";
@@ -86,7 +86,7 @@ fn try_replace(path: &Path, content: &[u8]) -> io::Result<()> {
     file.write_all(content)?;
     // Without this the rename may reach the disk before the content: an empty file after a power cut.
     file.sync_all()?;
-    failure::point(&name.to_string_lossy());
+    failpoint::point(&name.to_string_lossy());
     fs::rename(&temporary, path)?;
     sync_directory(directory)
 }

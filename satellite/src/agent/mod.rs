@@ -5,26 +5,15 @@
 //! as status ([`session`]). Everything can be killed at any instant: what should be is on disk, what is
 //! can be seen, and the difference is worked off again.
 
-pub mod ask;
-pub mod copies;
-mod copy_client;
-pub mod desired;
-pub mod dial;
+pub mod controller_selection;
 pub mod durable;
-pub mod history;
-pub mod keeper;
-mod kept;
-pub mod known;
-mod local;
-pub mod member;
-mod new_copy;
-mod node;
-pub mod recopies;
-pub mod row;
+pub mod enrollment;
+pub mod inventory;
+mod local_api;
+mod main_loop;
 pub mod session;
-pub mod state_dir;
 pub mod storage;
-mod thin_copies;
+pub mod timeline;
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,21 +25,21 @@ use stor_proto::satellite as proto;
 use thiserror::Error;
 use tokio::sync::{Notify, mpsc, watch};
 
-use self::desired::{Store, StoreError};
-use self::dial::Dialer;
-use self::history::{Pin, PinError};
-use self::known::{Known, KnownError};
-use self::local::Door;
-use self::member::{MemberError, Papers};
-use self::node::Node;
 use self::session::{Ends, PROTOCOL, Session};
-use self::state_dir::{Paths, StateDir, StateDirError};
 use self::storage::Storage;
 use crate::attach::kernel::KernelDevices;
 use crate::attach::{Context, Volumes, transports};
-use crate::peers::Peers;
-use crate::pool::disk::Looks;
-use crate::replicas::{Server, StartError};
+use crate::desired::{Store, StoreError};
+use crate::peer_tls::Peers;
+use crate::pool::disk::lsblk::Looks;
+use crate::replica_server::{Server, StartError};
+use crate::state_dir::{Paths, StateDir, StateDirError};
+use controller_selection::Dialer;
+use enrollment::{MemberError, Papers};
+use inventory::{Known, KnownError};
+use local_api::Door;
+use main_loop::Node;
+use timeline::{Pin, PinError};
 
 /// Messages between the agent's parts; each part is quick to take them.
 const QUEUE: usize = 16;
@@ -133,7 +122,7 @@ pub enum AgentError {
 /// Runs an agent until `ending` says how it ends.
 /// Not cancel-safe: what it has begun is left as by a kill.
 pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> Result<(), AgentError> {
-    crate::failure::arm(&options.node);
+    crate::failpoint::arm(&options.node);
     let state = StateDir::open(&options.state_dir, &options.node)?;
     let paths = state.paths().clone();
     let store = Store::load(&paths.desired())?;
@@ -164,7 +153,7 @@ pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> R
             "transport not available"
         );
     }
-    let (asker, asks) = ask::channel();
+    let (asker, asks) = crate::catalogue_requests::channel();
     let changed = Arc::new(Notify::new());
     let devices = Arc::new(KernelDevices::new(paths.clone(), options.device_dir.clone()));
     let (attached, to_tell) = watch::channel(Vec::new());

@@ -23,10 +23,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Streaming};
 
-use super::ask::{Ask, Reply};
-use super::dial::Dialer;
-use super::history::{Pin, PinError};
-use super::row::Volume;
+use super::controller_selection::Dialer;
+use super::timeline::{Pin, PinError};
+use crate::catalogue_requests::{Ask, Reply};
+use crate::desired::volume_row::Volume;
 
 /// TCP connect; on a LAN it takes a millisecond.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
@@ -505,7 +505,7 @@ pub struct Apart {
     _end: oneshot::Sender<()>,
 }
 
-fn reply(answer: proto::Answer) -> Option<Result<Reply, super::row::RowError>> {
+fn reply(answer: proto::Answer) -> Option<Result<Reply, crate::desired::volume_row::RowError>> {
     use proto::answer::Kind;
     let boxed = |volume: proto::Volume| Volume::try_from(volume).map(Box::new);
     Some(match answer.kind? {

@@ -12,7 +12,7 @@ use stor_replication::ids::VolumeId;
 use thiserror::Error;
 use tokio::sync::broadcast;
 
-use crate::agent::desired::TransportKind;
+use crate::desired::TransportKind;
 
 /// Why a device could not be made or taken away.
 #[derive(Debug, Error)]

@@ -28,11 +28,11 @@ use uuid::Uuid;
 use tokio::sync::broadcast;
 
 use super::device::{Connected, DeviceError, Devices, Ending, Found, Wish};
+use super::device_holders::users;
 use super::nbd::NbdDevices;
 use super::ublk::UblkDevices;
-use super::users::users;
-use crate::agent::desired::TransportKind;
-use crate::agent::state_dir::Paths;
+use crate::desired::TransportKind;
+use crate::state_dir::Paths;
 
 /// The file in the FUSE mount.
 const FILE: &str = "volume";

@@ -6,16 +6,16 @@
 //! Engines are no children in lifetime: they go on when the agent ends, and the next agent finds them by
 //! their command lines and control sockets.
 
+pub mod cleanup;
 pub mod device;
+mod device_holders;
+pub mod engine_link;
 pub mod kernel;
-pub mod leftovers;
-pub mod link;
 mod nbd;
-pub mod plan;
+pub mod next_step;
 pub mod process;
 pub mod transports;
 mod ublk;
-mod users;
 mod volume;
 
 use std::collections::BTreeMap;
@@ -32,9 +32,9 @@ use tokio::time::Instant;
 use self::device::Devices;
 use self::process::ProcessId;
 use self::volume::VolumeTask;
-use crate::agent::ask::Asker;
-use crate::agent::desired::{Desired, WantedEngine};
-use crate::agent::state_dir::Paths;
+use crate::catalogue_requests::Asker;
+use crate::desired::{Desired, WantedEngine};
+use crate::state_dir::Paths;
 
 /// How long the stop of a node waits for devices that are used and engines that drain.
 const HALT_DEADLINE: Duration = Duration::from_secs(15);
@@ -106,7 +106,7 @@ impl Volumes {
             volumes.start(volume, Wanted::Unknown, Some(process));
         }
         // Whatever cannot be looked at now is looked at again when the volume is wanted.
-        for volume in leftovers::volumes(&volumes.context) {
+        for volume in cleanup::volumes(&volumes.context) {
             if !volumes.tasks.contains_key(&volume) {
                 volumes.start(volume, Wanted::Unknown, None);
             }

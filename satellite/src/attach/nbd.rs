@@ -26,9 +26,9 @@ use tokio::sync::broadcast;
 use uuid::Uuid;
 
 use super::device::{ALL_NBD, Connected, DeviceError, Ending, Wish};
-use super::users::{self, users};
-use crate::agent::state_dir::Paths;
-use crate::failure;
+use super::device_holders::{self, users};
+use crate::failpoint;
+use crate::state_dir::Paths;
 
 /// Connections of a device. An engine has one thread; more than these only cost.
 const CONNECTIONS: usize = 4;
@@ -246,7 +246,7 @@ impl NbdDevices {
     /// Gives the volume's device another size, if it has one.
     pub(super) fn resize(&self, volume: VolumeId, size: u64) -> Result<(), DeviceError> {
         for device in self.find(volume)? {
-            failure::point("nbd-to-grow");
+            failpoint::point("nbd-to-grow");
             let mut control = Control::open().map_err(|error| failed(&error))?;
             let grown = self.grow(volume, &mut control, &device, size);
             if grown.is_err() {
@@ -275,7 +275,7 @@ impl NbdDevices {
                 .reconnect(device.index, &device.backend, &sockets, WAITS_GROWING)
                 .map_err(|error| failed(&error))?;
         }
-        failure::point("nbd-growing");
+        failpoint::point("nbd-growing");
         control
             .set_size(device.index, size, &device.backend, WAITS)
             .map_err(|error| failed(&error))
@@ -288,7 +288,7 @@ impl NbdDevices {
         };
         let path = device.path();
         nbddev::make_node(device.index, &path).map_err(|error| failed(&error))?;
-        users::claim(&format!("nbd{}", device.index), &path).map(Some)
+        device_holders::claim(&format!("nbd{}", device.index), &path).map(Some)
     }
 
     /// Takes the volume's devices down. `unlink` takes away the names of a node, before its device goes: nothing
@@ -302,7 +302,7 @@ impl NbdDevices {
         let devices = self.find(volume)?;
         for device in &devices {
             let (path, name) = (device.path(), format!("nbd{}", device.index));
-            let claim = users::claim_of(how, &name, &path)?;
+            let claim = device_holders::claim_of(how, &name, &path)?;
             unlink(&path)?;
             let mut control = Control::open().map_err(|error| failed(&error))?;
             control.disconnect(device.index).map_err(|error| failed(&error))?;

@@ -19,7 +19,7 @@ use tokio::process::{Child, Command};
 use uuid::Uuid;
 
 use crate::agent::durable::{self, ReplaceError};
-use crate::agent::state_dir::Paths;
+use crate::state_dir::Paths;
 
 /// A log above this size begins anew at the next start of the engine; the one before is kept.
 const LOG_SIZE: u64 = 4 << 20;
@@ -128,7 +128,7 @@ pub fn running(paths: &Paths) -> io::Result<Vec<(VolumeId, ProcessId)>> {
 pub enum SpawnError {
     /// Its directory.
     #[error(transparent)]
-    Directory(#[from] crate::agent::state_dir::StateDirError),
+    Directory(#[from] crate::state_dir::StateDirError),
     /// The note of its epoch, without which it must not run.
     #[error(transparent)]
     Record(#[from] ReplaceError),
@@ -331,7 +331,7 @@ pub fn note_in_log(paths: &Paths, volume: VolumeId, line: &str) {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::agent::state_dir::StateDir;
+    use crate::state_dir::StateDir;
 
     #[test]
     fn every_process_of_a_guest_has_a_higher_number() {

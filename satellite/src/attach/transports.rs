@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::thread::CapabilitySet;
 use stor_proto::satellite as proto;
 
-use crate::pool::command;
+use crate::pool::subprocess;
 
 /// The transports, in the order in which they are preferred.
 const ALL: [&str; 4] = ["ublk", "nbd", "fuse", "socket"];
@@ -50,7 +50,7 @@ pub fn probe(allowed: Option<&[String]>) -> Vec<proto::TransportProbe> {
                 _ => None,
             };
             let available = remedy.is_none();
-            let weakness = || weakness(name, stor_device::kernel::version());
+            let weakness = || weakness(name, stor_device::kernel_version::version());
             proto::TransportProbe {
                 name: (*name).to_owned(),
                 available,
@@ -78,7 +78,7 @@ fn weakness(name: &str, kernel: (u32, u32)) -> String {
 fn with_driver(module: &str, remedy: fn() -> Option<String>) -> Option<String> {
     let privilege = privilege_remedy();
     if privilege.is_none() && remedy().is_some() {
-        match command::run(Path::new("modprobe"), &["--quiet", module], LOAD) {
+        match subprocess::run(Path::new("modprobe"), &["--quiet", module], LOAD) {
             Ok(_) => tracing::info!(module, "the module was loaded"),
             // What to do about it is in the remedy.
             Err(error) => tracing::debug!(%error, module, "the module could not be loaded"),

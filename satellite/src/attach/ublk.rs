@@ -30,8 +30,8 @@ use stor_replication::ids::VolumeId;
 use stor_replication::range::SECTOR;
 
 use super::device::{Connected, DeviceError, Ending, Found, Wish};
-use super::users;
-use crate::agent::state_dir::Paths;
+use super::device_holders;
+use crate::state_dir::Paths;
 
 /// How long a process that was killed may take to let go of its device. With all requests in its hands the kernel
 /// notices only when it looks at slow ones.
@@ -313,7 +313,7 @@ impl UblkDevices {
             State::Waiting => Err(waits(&path)),
             State::Live => {
                 ublk::make_block_node(device.index).map_err(|error| failed(&error))?;
-                users::claim(&format!("ublkb{}", device.index), &path).map(Some)
+                device_holders::claim(&format!("ublkb{}", device.index), &path).map(Some)
             }
         }
     }
@@ -330,7 +330,7 @@ impl UblkDevices {
         for device in &devices {
             let path = device.path();
             let claim = match device.state {
-                State::Live => users::claim_of(how, &format!("ublkb{}", device.index), &path)?,
+                State::Live => device_holders::claim_of(how, &format!("ublkb{}", device.index), &path)?,
                 State::Waiting if matches!(how, Ending::InOrder(_)) => return Err(waits(&path)),
                 State::Waiting | State::Dead => None,
             };
@@ -397,7 +397,7 @@ fn recover(control: &mut Control, index: u32) -> Result<(), UblkError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::state_dir::StateDir;
+    use crate::state_dir::StateDir;
 
     #[test]
     fn a_driver_that_cannot_be_used_has_no_devices_of_ours() {

@@ -1,4 +1,4 @@
-//! The task of one volume on this node: carries out what [`super::plan`] decides, keeps the connection to
+//! The task of one volume on this node: carries out what [`super::next_step`] decides, keeps the connection to
 //! the engine and relays its proposals to the catalogue.
 //!
 //! One task owns everything about the volume. It never waits for the engine, a device or a controller:
@@ -6,7 +6,7 @@
 
 mod device_work;
 mod engine;
-mod facts;
+mod observed;
 mod proposals;
 mod report;
 mod steps;
@@ -19,21 +19,21 @@ use std::time::Duration;
 
 use stor_device::blockdev::Claim;
 use stor_proto::satellite as proto;
-use stor_replication::catalogue::Change;
 use stor_replication::ids::{Epoch, ReplicaId, VolumeId};
+use stor_replication::volume_row::Change;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use super::device::{ALL_NBD, Connected, DeviceError, Found, Wish};
-use super::link::{Link, LinkEvent};
-use super::plan::{self, Device, Step};
+use super::engine_link::{Link, LinkEvent};
+use super::next_step::{self, Device, Step};
 use super::process::{self, GuestNote, ProcessId};
 use super::{Context, Wanted};
-use crate::agent::ask::Reply;
-use crate::agent::desired::{TransportKind, WantedEngine};
-use crate::agent::row::Volume;
-use crate::control;
+use crate::catalogue_requests::Reply;
+use crate::desired::volume_row::Volume;
+use crate::desired::{TransportKind, WantedEngine};
+use crate::engine_control;
 
 /// A device operation is called slow after this.
 const DEVICE_IS_SLOW: Duration = Duration::from_secs(10);
@@ -50,19 +50,19 @@ struct Running {
     served: bool,
     stopping: Option<Instant>,
     ended: bool,
-    /// See [`plan::Engine::Running`].
+    /// See [`next_step::Engine::Running`].
     forwards: Option<u64>,
     link: Option<Link>,
     /// The present link is connected: what the engine said last may still be in it.
     up: bool,
     /// The process has ended, so.
     exited: Option<String>,
-    /// See [`plan::Facts::unheard`].
+    /// See [`next_step::Facts::unheard`].
     unheard: Option<Instant>,
     /// It said hello on the present link.
     greeted: bool,
-    configured: Option<control::Config>,
-    report: Option<control::Report>,
+    configured: Option<engine_control::Config>,
+    report: Option<engine_control::Report>,
     watcher: AbortHandle,
 }
 
@@ -117,7 +117,7 @@ enum DeviceDone {
     Resized(Result<(), DeviceError>, u64),
 }
 
-/// See [`plan::Written`].
+/// See [`next_step::Written`].
 #[derive(Debug)]
 enum Written {
     No,
@@ -159,7 +159,7 @@ pub(super) struct VolumeTask {
     fixed: String,
     /// Driver and number of the device, when it is one of nbd or ublk.
     driver: Option<(TransportKind, u32)>,
-    /// See [`plan::Facts::free`].
+    /// See [`next_step::Facts::free`].
     free: bool,
     dead_links: Option<broadcast::Receiver<u32>>,
     /// A connection was lost while the device was being connected.
@@ -260,7 +260,7 @@ impl VolumeTask {
             let until = loop {
                 let now = Instant::now();
                 self.sync_configuration();
-                match plan::next(&self.facts(), now) {
+                match next_step::next(&self.facts(), now) {
                     Step::Rest(until) => break until,
                     Step::Forget => {
                         self.forget();

@@ -4,7 +4,7 @@ use stor_device::{Buf, BufPool, Shared};
 use stor_replication::body::Body;
 use stor_replication::wire::{Framed, HEADER, Header, Kind, WireError};
 
-use crate::data::Data;
+use crate::payload::Data;
 
 /// What was received: messages, in order.
 pub(crate) type Messages = Vec<(Header, Body<Data>)>;

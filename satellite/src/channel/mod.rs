@@ -29,7 +29,7 @@ use thiserror::Error;
 pub(crate) use self::frames::Messages;
 use self::frames::{Frames, Partial};
 use self::tls::{Failed, Tls, TlsError};
-use crate::data::Data;
+use crate::payload::Data;
 
 /// Bytes received at once. Holds seven 4 KiB writes, and more than one TLS record.
 const INBOX: usize = 32 << 10;

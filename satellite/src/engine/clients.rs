@@ -10,12 +10,12 @@ use stor_replication::extents::{Extent, MAX_RANGE};
 use stor_replication::range::ByteRange;
 use stor_transport::nbd;
 
+use super::event_loop::{ACCEPT, CLIENT_RECV, CLIENT_SEND, MAX_CLIENTS, Shell, now};
 use super::nbd::Client;
 use super::request::{Answer, Asker};
-use super::shell::{ACCEPT, CLIENT_RECV, CLIENT_SEND, MAX_CLIENTS, Shell, now};
-use super::{fuse, guest, ublk};
-use crate::control::Transport;
-use crate::data::Data;
+use super::{fuse, inherited_client, ublk};
+use crate::engine_control::Transport;
+use crate::payload::Data;
 
 /// Pause after a client could not be accepted.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
@@ -89,7 +89,7 @@ impl Shell {
             return;
         }
         if !came.is_empty() && !std::mem::replace(&mut self.guest_noted, true) {
-            guest::note(&self.control);
+            inherited_client::note(&self.control);
         }
         for (request, payload) in came {
             let range = ByteRange::new(request.offset, u64::from(request.length));
@@ -224,7 +224,7 @@ impl Shell {
     fn ublk_came(&mut self, came: ublk::Came) {
         if let ublk::Came::Request(asker, request) = came {
             if !std::mem::replace(&mut self.guest_noted, true) {
-                guest::note(&self.control);
+                inherited_client::note(&self.control);
             }
             self.submit(asker, request);
         }

@@ -17,7 +17,7 @@ use stor_transport::fuse::{
 };
 
 use super::request::{Answer, Asker, Outcome as Done};
-use crate::data::Data;
+use crate::payload::Data;
 
 /// A write below this is copied out of the read buffer, which is over 1 MiB.
 const COPY_BELOW: usize = 512 << 10;

@@ -1,29 +1,27 @@
 //! The process that serves one attached volume: `stor-satellite engine`.
 //!
 //! Started by the node's agent in a session of its own, configured through its control socket
-//! ([`crate::control`]), it runs the replication core's [`stor_replication::engine::Engine`] on one thread:
+//! ([`crate::engine_control`]), it runs the replication core's [`stor_replication::engine::Engine`] on one thread:
 //! `completions → step → commands → submit`. A second thread talks to the agent, which may come and go.
 //! On a node that has the volume beside the one that serves it, the process is a guest of that one's engine
-//! ([`crate::guests`]) and may become the engine itself.
+//! ([`crate::multi_attach`]) and may become the engine itself.
 //! It ends when it was stopped, when a newer epoch has the volume, or when nobody configures it.
 
-mod agent;
 mod clients;
-mod core;
-mod ending;
-mod forward;
+mod control_socket;
+mod event_loop;
+pub(crate) mod forward;
 mod fuse;
-mod guest;
-mod host;
-mod links;
+mod inherited_client;
 mod nbd;
-mod pace;
-mod promotion;
+mod rate_limit;
+mod replica_links;
 mod report;
 mod request;
-mod shell;
+mod role;
+mod shutdown;
 mod ublk;
-mod zeroing;
+mod write_zeroes;
 
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -34,10 +32,10 @@ use stor_device::{Choice, Reactor, ReactorError};
 use stor_replication::ids::VolumeId;
 use thiserror::Error;
 
-use agent::AgentError;
+use control_socket::AgentError;
+use event_loop::Shell;
 pub use fuse::forget_session;
-pub use guest::forget as forget_guest;
-use shell::Shell;
+pub use inherited_client::forget as forget_guest;
 
 /// An engine that nobody configures in this time ends: its agent died right after starting it.
 const CONFIGURE_WITHIN: Duration = Duration::from_secs(30);
@@ -96,7 +94,7 @@ pub fn run(args: Args) -> Result<(), EngineError> {
         .transpose()
         .map_err(EngineError::Wait)?;
     let mut reactor = Reactor::new(Choice::Auto)?;
-    let link = agent::AgentLink::start(&args, fuse, reactor.waker())?;
+    let link = control_socket::AgentLink::start(&args, fuse, reactor.waker())?;
     let config = link
         .configured(&mut reactor, CONFIGURE_WITHIN)
         .ok_or(EngineError::NotConfigured)?;

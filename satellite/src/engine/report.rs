@@ -3,9 +3,9 @@
 use stor_replication::engine::State;
 use stor_replication::time::Time;
 
-use super::core::Core;
-use super::shell::Shell;
-use crate::control::{Counters, Progress, Report, Scrub, State as ToldState};
+use super::event_loop::Shell;
+use super::role::Core;
+use crate::engine_control::{Counters, Progress, Report, Scrub, State as ToldState};
 
 impl Shell {
     /// Since which revision of the catalogue nobody's I/O is done but that of the guests it names: nothing of others is under way

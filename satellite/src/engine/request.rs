@@ -10,10 +10,10 @@ use stor_replication::wire::Header;
 use stor_transport::fuse::Unique;
 use stor_transport::nbd::{Cookie, Request as BlockStatus};
 
-use super::pace::Pace;
-use super::shell::now;
-use super::zeroing::Zeroing;
-use crate::data::Data;
+use super::event_loop::now;
+use super::rate_limit::Pace;
+use super::write_zeroes::Zeroing;
+use crate::payload::Data;
 
 /// Client requests under way at once; clients' further ones stay in their sockets. Four times the usual
 /// deepest queue (128 of a loop device), and with [`MAX_BYTES`] the bound of this process's memory.

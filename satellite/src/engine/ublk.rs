@@ -13,7 +13,7 @@ use stor_replication::range::{ByteRange, SECTOR};
 use stor_replication::time::Time;
 
 use super::request::{Answer, Asker, Outcome as Done};
-use crate::data::Data;
+use crate::payload::Data;
 
 /// See the module.
 #[derive(Debug)]

@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use stor_replication::disk::Superblock;
 use stor_replication::ids::{CacheId, ReplicaId, SnapshotId, VolumeId};
+use stor_replication::metadata_format::Superblock;
 use uuid::Uuid;
 
-use super::cache::Cache;
-use super::lvm::room::{Part, ThinRoom};
-use super::lvm::run::Lvm;
+use super::file::replica_files::{self, ReplicaFiles, finish_deletions};
+use super::lvm::command::Lvm;
+use super::lvm::thin_volumes::{Part, ThinRoom};
 use super::lvm::{self, ThinPool};
 use super::marker;
 use super::probe::Snapshots;
-use super::replica::{self, ReplicaFiles, finish_deletions};
+use super::write_cache_id::Cache;
 use super::{Kind, Opener, Pool, PoolError, PoolSpec, Usage};
-use crate::replicas::snapshot;
+use crate::snapshot::create;
 
 /// Volume and replica.
 pub type Key = (VolumeId, ReplicaId);
@@ -58,7 +58,7 @@ impl Room {
         match self {
             Self::Directory(path) => {
                 let data = ReplicaFiles::of(path, volume, replica).data;
-                snapshot::path_of(&data, snapshot, replica)
+                create::path_of(&data, snapshot, replica)
             }
             Self::Thin(room) => room.copy(volume, snapshot, replica),
         }
@@ -188,11 +188,11 @@ impl Backing for Pool {
     }
 
     fn list(&self) -> Result<Vec<Key>, PoolError> {
-        Ok(replica::list(Pool::path(self))?)
+        Ok(replica_files::list(Pool::path(self))?)
     }
 
     fn superblock(&self, (volume, replica): Key) -> Result<Superblock, String> {
-        replica::superblock(Pool::path(self), volume, replica)
+        replica_files::superblock(Pool::path(self), volume, replica)
     }
 
     fn retire(self: Box<Self>) -> Result<bool, PoolError> {

@@ -8,21 +8,16 @@
 //! disk holds up its own pool only.
 
 pub mod backing;
-pub mod cache;
-pub mod command;
-pub mod content;
 pub mod disk;
-pub mod disks;
-mod drive;
-pub mod identity;
+pub(crate) mod file;
 pub mod lvm;
 pub mod marker;
 pub mod mounts;
 pub mod orphans;
-mod place;
 pub mod probe;
-pub mod replica;
-mod turns;
+mod serial_executor;
+pub mod subprocess;
+pub mod write_cache_id;
 
 use std::fs::{self, File};
 use std::io;
@@ -33,13 +28,13 @@ use stor_replication::ids::CacheId;
 use thiserror::Error;
 use uuid::Uuid;
 
-use self::cache::Cache;
-use self::drive::Drive;
 use self::lvm::{Thin, ThinError};
 use self::marker::{MARKER, Marker, MarkerError};
 use self::probe::Snapshots;
-use self::replica::FilesError;
-use crate::failure;
+use crate::failpoint;
+use disk::diskseq::Drive;
+use file::replica_files::FilesError;
+use write_cache_id::Cache;
 
 pub use stor_proto::FULL_BELOW;
 
@@ -249,13 +244,13 @@ impl Pool {
                 path: path.to_owned(),
             });
         }
-        let lock = replica::lock(path).map_err(|source| system("lock", path, source))?;
+        let lock = file::replica_files::lock(path).map_err(|source| system("lock", path, source))?;
         let Some(lock) = lock else {
             return Err(locked(spec, opener));
         };
         let found = check_marker(spec, opener, marker::read(path)?)?;
         if found.is_none() {
-            place::may_be_pool(path)?;
+            file::forbidden_paths::may_be_pool(path)?;
         }
         let usage = usage(path)?;
         let abilities = probe::probe(path).map_err(|source| write_error(path, source, usage.free));
@@ -279,7 +274,7 @@ impl Pool {
             (None, Ok(abilities)) => {
                 let marker = Marker::new(&opener.node, &spec.name);
                 marker::write(path, &marker)?;
-                failure::point("pool-marked");
+                failpoint::point("pool-marked");
                 (marker, abilities.snapshots)
             }
             (_, Err(error)) => return Err(error),
@@ -355,18 +350,18 @@ impl Pool {
     /// Identity of the volatile state under the pool: the same as long as the kernel runs and the file
     /// system is on the same drive, which was not away in between.
     pub fn cache(&self, boot: &str) -> CacheId {
-        cache::identity(&cache::kernel(boot), &[self.drive], self.marker.id)
+        write_cache_id::identity(&write_cache_id::kernel(boot), &[self.drive], self.marker.id)
     }
 
     /// Gives the directory back when no volume is left in it, so that it can become another pool.
     /// Returns whether it was.
     pub fn retire(self) -> Result<bool, PoolError> {
-        if replica::has_volumes(self.path())? {
+        if file::replica_files::has_volumes(self.path())? {
             return Ok(false);
         }
-        failure::point("pool-to-go");
+        failpoint::point("pool-to-go");
         marker::remove(self.path()).map_err(|source| system("remove the marker of", self.path(), source))?;
-        failure::point("pool-given-up");
+        failpoint::point("pool-given-up");
         Ok(true)
     }
 }
@@ -388,7 +383,7 @@ fn check_marker(
         }),
         (Some(marker), _) if marker.pool != spec.name => {
             // A pool of ours that was deleted; when nothing is left of it, its marker is a leftover.
-            if opener.pools.contains(&marker.pool) || replica::has_volumes(&path)? {
+            if opener.pools.contains(&marker.pool) || file::replica_files::has_volumes(&path)? {
                 return Err(PoolError::Used {
                     path,
                     pool: marker.pool,

@@ -15,7 +15,7 @@ use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use super::backing::{Key, Room};
-use super::lvm::room::{OURS, ThinRoom, owner, owner_of_copy};
+use super::lvm::thin_volumes::{OURS, ThinRoom, owner, owner_of_copy};
 
 /// What belongs to something.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

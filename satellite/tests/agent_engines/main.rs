@@ -21,16 +21,16 @@ use std::time::Duration;
 use stor_attach_token::SignedRight;
 use stor_device::blockdev::{self, Claim};
 use stor_proto::satellite::{EngineState, EngineStatus};
-use stor_replication::catalogue::{Change, Member, MemberState, VolumeRow, decide};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
-use stor_satellite::agent::ask::{self, Ask, Question, Reply};
-use stor_satellite::agent::desired::{Desired, TransportKind, WantedEngine};
-use stor_satellite::agent::row::Volume;
-use stor_satellite::agent::state_dir::{Paths, StateDir};
+use stor_replication::volume_row::{Change, Member, MemberState, VolumeRow, decide};
 use stor_satellite::attach::device::{Connected, DeviceError, Devices, Ending, Found, Wish};
 use stor_satellite::attach::process::{self, ProcessId};
 use stor_satellite::attach::{Context, Volumes};
-use stor_satellite::control::Limits;
+use stor_satellite::catalogue_requests::{self, Ask, Question, Reply};
+use stor_satellite::desired::volume_row::Volume;
+use stor_satellite::desired::{Desired, TransportKind, WantedEngine};
+use stor_satellite::engine_control::Limits;
+use stor_satellite::state_dir::{Paths, StateDir};
 use tempfile::TempDir;
 use tokio::sync::{Notify, broadcast, mpsc};
 use uuid::Uuid;
@@ -455,7 +455,7 @@ fn agent(
     catalogue: &Arc<Catalogue>,
     devices: &Arc<Noted>,
 ) -> (Volumes, tokio::task::JoinHandle<()>) {
-    let (asker, asks) = ask::channel();
+    let (asker, asks) = catalogue_requests::channel();
     let answering = tokio::spawn(Arc::clone(catalogue).answer(name.to_owned(), asks));
     let context = Context {
         node: NODE.to_owned(),

@@ -3,10 +3,10 @@
 use std::fs::File;
 use std::io::Read as _;
 
-use stor_replication::disk::{PAGE, decode_superblock};
 use stor_replication::ids::Loss;
+use stor_replication::metadata_format::{PAGE, decode_superblock};
 use stor_replication::wire::{Kind, Status, flags};
-use stor_satellite::replicas::ReplicaState;
+use stor_satellite::replica_server::ReplicaState;
 use stor_tests::lossy::{self, Disk};
 
 use crate::storage::{BLOCK, REPLICA, Storage, wait_for};

@@ -1,7 +1,7 @@
 //! A replica becomes larger while it is served.
 
 use stor_replication::bitmap::Bitmap;
-use stor_replication::disk::BITS;
+use stor_replication::metadata_format::BITS;
 use stor_replication::range::REGION;
 use stor_replication::wire::{DIRTY_MAP, Kind, Status, flags};
 

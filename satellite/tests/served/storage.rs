@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use stor_attach_token::{Keyring, Seconds, Signer, Statement, TrustedKey, Use};
 use stor_pki::{Authority, Credentials, DataStream, Identity, Trust};
 use stor_replication::ids::{CacheId, ConfigSeq, Epoch, Lineage, OpId, ReplicaId, View, VolumeId};
-use stor_replication::info::{Info, Roster};
+use stor_replication::wire::payloads::{Info, Roster};
 use stor_replication::wire::{Framed, HEADER, Header, Kind, Status, crc32c, flags};
-use stor_satellite::peers::Peers;
+use stor_satellite::peer_tls::Peers;
 use stor_satellite::pool::backing::Room;
-use stor_satellite::replicas::{ReplicaSpec, ReplicaState, Server};
+use stor_satellite::replica_server::{ReplicaSpec, ReplicaState, Server};
 use uuid::Uuid;
 
 pub(crate) const SIZE: u64 = 16 << 20;

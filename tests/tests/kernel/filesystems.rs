@@ -49,7 +49,7 @@ fn grow(kind: Kind, device: &str, tree: &Path) -> anyhow::Result<()> {
 
 /// Whether devices of the driver learn a new size while they are there.
 pub(crate) fn grows_online(driver: Driver) -> bool {
-    driver == Driver::Nbd || stor_device::kernel::version() >= (6, 16)
+    driver == Driver::Nbd || stor_device::kernel_version::version() >= (6, 16)
 }
 
 /// A file system's life on a device: made, written to while device and volume grow, trimmed, in use when it is to be taken

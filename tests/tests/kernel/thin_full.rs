@@ -6,7 +6,7 @@ use std::thread::{self, JoinHandle};
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::{Check, ReplicaState, VolumeState};
-use stor_device::mapper;
+use stor_device::device_mapper;
 use stor_tests::clients::run_ok;
 use stor_tests::cluster::{CLIENT, Cluster};
 use stor_tests::medium::Open;
@@ -247,7 +247,7 @@ fn metadata_fills_up(cluster: &Cluster) -> anyhow::Result<()> {
         let wanted = (all * percent).div_ceil(100).saturating_sub(used);
         // It is full when it takes no more.
         for id in volumes..=volumes + wanted {
-            if mapper::message(&layer, &format!("create_thin {id}")).is_err() {
+            if device_mapper::message(&layer, &format!("create_thin {id}")).is_err() {
                 break;
             }
         }
@@ -326,7 +326,7 @@ fn metric(cluster: &Cluster, name: &str) -> anyhow::Result<u64> {
 
 /// Blocks of the pool's metadata in use, and all, as the kernel says.
 fn metadata() -> anyhow::Result<(u64, u64)> {
-    let layer = mapper::all(|name| name == format!("{BY_HAND}-pool-tpool"))?;
+    let layer = device_mapper::all(|name| name == format!("{BY_HAND}-pool-tpool"))?;
     let status = &layer
         .first()
         .and_then(|layer| layer.targets.first())

@@ -1,7 +1,8 @@
 //! Joining, removing, handing over.
 
 use stor_pki::Identity;
-use stor_raft::{JoinError, MembershipError, Node, join};
+use stor_raft::join;
+use stor_raft::{JoinError, MembershipError, Node};
 
 use crate::pairs::{Cluster, PATIENCE, Pairs, free_address, set, trust};
 

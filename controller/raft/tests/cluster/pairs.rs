@@ -9,8 +9,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use sqlx::{Row, SqliteConnection, SqlitePool};
 use stor_pki::{Authority, Credentials, Identity, Trust};
+use stor_raft::join;
 use stor_raft::{
-    Application, HttpRequest, HttpResponse, Node, Options, PeerHandler, PeerInfo, ProposeError, Timing, join,
+    Application, HttpRequest, HttpResponse, Node, Options, PeerHandler, PeerInfo, ProposeError, Timing,
 };
 use tempfile::TempDir;
 use tokio::task::JoinHandle;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use sqlx::SqliteConnection;
-use stor_raft::{Application, HttpRequest, HttpResponse, Node, PeerHandler, join};
+use stor_raft::join;
+use stor_raft::{Application, HttpRequest, HttpResponse, Node, PeerHandler};
 
 use crate::pairs::{Cluster, Command, PATIENCE, Pairs, Reply, set};
 

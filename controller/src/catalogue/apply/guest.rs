@@ -2,8 +2,8 @@
 //! owner's, says `shared`; when the owner goes, one of them takes its place. Who is cut off is listed until no engine does its I/O any
 //! more.
 
-use stor_replication::catalogue::{Change, Refusal, VolumeRow, decide};
 use stor_replication::ids::{Epoch, VolumeId};
+use stor_replication::volume_row::{Change, Refusal, VolumeRow, decide};
 
 use super::view::{mode, refused};
 use super::{Apply, Done, Weight};

@@ -4,8 +4,8 @@
 //! change of its view, no removal. It is trusted again when the leader has heard everything that could hold a
 //! later view, or made what the replicas say by an adoption.
 
-use stor_replication::catalogue::EjectReason;
 use stor_replication::ids::{ConfigSeq, Epoch, View, VolumeId};
+use stor_replication::volume_row::EjectReason;
 
 use super::{Apply, Done, Weight, json};
 use crate::catalogue::command::{Adoption, NewHistory, VolumeWish};

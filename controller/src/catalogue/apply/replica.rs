@@ -1,8 +1,8 @@
 //! Replicas that come and go while a volume is used, nodes that are emptied, volumes that grow. Which member may go, and
-//! when, is decided by `stor_replication::catalogue::decide`; here it is stored and told.
+//! when, is decided by `stor_replication::volume_row::decide`; here it is stored and told.
 
-use stor_replication::catalogue::{Change, MemberState, Refusal, VolumeRow, decide};
 use stor_replication::ids::{ReplicaId, View, VolumeId};
+use stor_replication::volume_row::{Change, MemberState, Refusal, VolumeRow, decide};
 
 use super::view::refused;
 use super::{Apply, Done, Weight, expect_revision};

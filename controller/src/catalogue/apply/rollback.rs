@@ -14,8 +14,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use stor_replication::catalogue::{Member, MemberState, VolumeRow};
 use stor_replication::ids::{Epoch, ReplicaId, View, VolumeId};
+use stor_replication::volume_row::{Member, MemberState, VolumeRow};
 
 use super::history::known;
 use super::restore::{Planned, is_at};

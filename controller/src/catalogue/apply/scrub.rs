@@ -1,9 +1,9 @@
 //! Scrubs: begun, heard of, ended.
 
 use stor_api::size;
-use stor_replication::catalogue::{Change, MemberState, Refusal};
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::scrub::{Finding, ScrubReport};
+use stor_replication::volume_row::{Change, MemberState, Refusal};
 
 use super::view::refused;
 use super::{Apply, Done, Weight};

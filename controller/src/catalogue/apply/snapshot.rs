@@ -1,10 +1,10 @@
 //! Snapshots: asked for, made, failed, removed. Who may say that one is ready is decided by
-//! `stor_replication::catalogue::decide` on the volume's row; here is what becomes of the snapshot's own.
+//! `stor_replication::volume_row::decide` on the volume's row; here is what becomes of the snapshot's own.
 
 use std::collections::BTreeMap;
 
-use stor_replication::catalogue::{Change, Refusal, SnapshotTrouble};
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
+use stor_replication::volume_row::{Change, Refusal, SnapshotTrouble};
 use uuid::Uuid;
 
 use super::history::known;

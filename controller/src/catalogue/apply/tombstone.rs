@@ -2,8 +2,8 @@
 //! node removes its files when it hears of it, and the tombstone goes with them, or with the node or pool when that
 //! is given up.
 
-use stor_replication::catalogue::{Change, decide};
 use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::volume_row::{Change, decide};
 
 use super::history::known;
 use super::node::count;

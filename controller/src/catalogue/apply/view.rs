@@ -1,8 +1,8 @@
-//! Who has a volume and which replicas are in sync. The decisions are `stor_replication::catalogue::decide`, the
+//! Who has a volume and which replicas are in sync. The decisions are `stor_replication::volume_row::decide`, the
 //! very function the simulation runs; here they are loaded, stored and told.
 
-use stor_replication::catalogue::{Change, Member, MemberState, Refusal, VolumeRow, decide};
 use stor_replication::ids::{Epoch, ReplicaId, VolumeId};
+use stor_replication::volume_row::{Change, Member, MemberState, Refusal, VolumeRow, decide};
 
 use super::contents::uses;
 use super::guest::leaving;

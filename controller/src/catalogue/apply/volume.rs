@@ -1,7 +1,7 @@
 //! Volumes: made, found ready, removed.
 
-use stor_replication::catalogue::{Change, MemberState, decide};
 use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::volume_row::{Change, MemberState, decide};
 
 use super::history::known;
 use super::retired::wanted;

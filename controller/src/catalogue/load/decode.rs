@@ -6,8 +6,8 @@ use std::str::FromStr;
 use serde::de::DeserializeOwned;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Error, FromRow, Row};
-use stor_replication::catalogue::{EjectReason, Member, MemberState, VolumeRow};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
+use stor_replication::volume_row::{EjectReason, Member, MemberState, VolumeRow};
 use uuid::Uuid;
 
 use super::Moving;

@@ -37,7 +37,7 @@ fn leave(replica: u32) -> Action {
 
 async fn replicas(c: &mut Catalogue) -> Vec<(u32, String, bool, bool)> {
     let volume = c.volume("v1").await;
-    let one = |(id, m): (&ReplicaId, &stor_replication::catalogue::Member)| {
+    let one = |(id, m): (&ReplicaId, &stor_replication::volume_row::Member)| {
         (id.0, m.node.clone(), m.state == MemberState::InSync, m.leaving)
     };
     volume.row.replicas.iter().map(one).collect()

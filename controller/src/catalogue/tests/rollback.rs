@@ -173,7 +173,7 @@ async fn a_volume_that_can_not_go_back_is_what_it_was() {
     assert_eq!(c.run(undo(4)).await, Ok(Outcome::Changed));
     let is = c.volume("v1").await;
     assert!(is.row.view.epoch > Epoch(4) && is.row.view.config > was.row.view.config);
-    let expected = stor_replication::catalogue::VolumeRow {
+    let expected = stor_replication::volume_row::VolumeRow {
         view: is.row.view,
         revision: is.row.revision,
         ..was.row.clone()

@@ -1,7 +1,7 @@
 //! Snapshots: made together, failed together, removed with their last copy; volumes made of them.
 
-use stor_replication::catalogue::SnapshotTrouble;
 use stor_replication::ids::SnapshotId;
+use stor_replication::volume_row::SnapshotTrouble;
 
 use super::*;
 use crate::catalogue::snapshot::{self, CopyPhase, SnapshotPhase};

@@ -1,6 +1,6 @@
 //! What can be asked of the cluster.
 
-use super::{Client, Error, EventStream, Filter, MAX_PAGES, wish};
+use super::{Client, Error, EventStream, Filter, MAX_PAGES, mutation};
 use crate::objects::{
     Audited, Authority, CatalogueInfo, Check, Class, Controller, Disk, Event, Mount, Node, Orphan, Page,
     Pool, Replica, Snapshot, SnapshotBlocks, Status, Tenant, Token, Tombstone, Volume,
@@ -39,7 +39,7 @@ impl Client {
 
     /// One tenant.
     pub async fn tenant(&self, name: &str) -> Result<Tenant, Error> {
-        self.get(&format!("/api/v1/tenants/{}", wish::segment(name)))
+        self.get(&format!("/api/v1/tenants/{}", mutation::segment(name)))
             .await
     }
 
@@ -60,7 +60,8 @@ impl Client {
 
     /// One node.
     pub async fn node(&self, name: &str) -> Result<Node, Error> {
-        self.get(&format!("/api/v1/nodes/{}", wish::segment(name))).await
+        self.get(&format!("/api/v1/nodes/{}", mutation::segment(name)))
+            .await
     }
 
     /// Block devices, of one node or all.
@@ -87,8 +88,8 @@ impl Client {
     pub async fn pool(&self, name: &str, node: &str) -> Result<Pool, Error> {
         self.get(&format!(
             "/api/v1/pools/{}/nodes/{}",
-            wish::segment(name),
-            wish::segment(node)
+            mutation::segment(name),
+            mutation::segment(node)
         ))
         .await
     }
@@ -100,7 +101,7 @@ impl Client {
 
     /// One class.
     pub async fn class(&self, name: &str) -> Result<Class, Error> {
-        self.get(&format!("/api/v1/classes/{}", wish::segment(name)))
+        self.get(&format!("/api/v1/classes/{}", mutation::segment(name)))
             .await
     }
 
@@ -111,7 +112,7 @@ impl Client {
 
     /// One volume with its replicas and attachments.
     pub async fn volume(&self, name: &str) -> Result<Volume, Error> {
-        self.get(&format!("/api/v1/volumes/{}", wish::segment(name)))
+        self.get(&format!("/api/v1/volumes/{}", mutation::segment(name)))
             .await
     }
 
@@ -127,7 +128,7 @@ impl Client {
 
     /// One snapshot.
     pub async fn snapshot(&self, volume: &str, name: &str) -> Result<Snapshot, Error> {
-        self.get(&format!("/api/v1/{}", wish::snapshot(volume, name)))
+        self.get(&format!("/api/v1/{}", mutation::snapshot(volume, name)))
             .await
     }
 
@@ -139,10 +140,12 @@ impl Client {
         since: Option<&str>,
         from: u64,
     ) -> Result<SnapshotBlocks, Error> {
-        let since = since.map_or(String::new(), |since| format!("&since={}", wish::segment(since)));
+        let since = since.map_or(String::new(), |since| {
+            format!("&since={}", mutation::segment(since))
+        });
         let path = format!(
             "/api/v1/{}/blocks?from={from}{since}",
-            wish::snapshot(volume, name)
+            mutation::snapshot(volume, name)
         );
         self.get(&path).await
     }
@@ -160,7 +163,7 @@ impl Client {
             let page: Page<Event> = self.get(&format!("/api/v1/events?after={after}")).await?;
             events.extend(page.items);
             match page.next {
-                Some(next) if next != after => after = wish::segment(&next),
+                Some(next) if next != after => after = mutation::segment(&next),
                 _ => return Ok(events),
             }
         }

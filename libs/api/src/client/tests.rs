@@ -331,9 +331,9 @@ fn urls_are_checked() {
 
 #[test]
 fn a_segment_stays_one() {
-    assert_eq!(wish::segment("db-1.x_y~"), "db-1.x_y~");
-    assert_eq!(wish::segment("../a?b#c d/ä"), "..%2Fa%3Fb%23c%20d%2F%C3%A4");
-    assert_eq!(wish::segment(".."), "%2E%2E");
+    assert_eq!(mutation::segment("db-1.x_y~"), "db-1.x_y~");
+    assert_eq!(mutation::segment("../a?b#c d/ä"), "..%2Fa%3Fb%23c%20d%2F%C3%A4");
+    assert_eq!(mutation::segment(".."), "%2E%2E");
 }
 
 #[tokio::test]

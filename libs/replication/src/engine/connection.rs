@@ -6,10 +6,10 @@ use super::message::{Message, Purpose};
 use super::peer::{Link, Peer};
 use super::{Command, Engine, FailReason, IDLE_TICK, LinkId, REQUEST_DEADLINE, SILENCE};
 use crate::bitmap::Bitmap;
-use crate::catalogue::EjectReason;
 use crate::ids::{Loss, OpId, ReplicaId};
-use crate::info::Info;
 use crate::time::Time;
+use crate::volume_row::EjectReason;
+use crate::wire::payloads::Info;
 use crate::wire::{Kind, flags};
 
 pub(super) const RECONNECT_FIRST: Duration = Duration::from_millis(50);

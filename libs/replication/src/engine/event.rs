@@ -4,11 +4,11 @@
 use super::Engine;
 use super::SnapshotAsk;
 use crate::body::Body;
-use crate::catalogue::{Change, Refusal, VolumeRow};
 use crate::extents::Extent;
 use crate::ids::{IoId, ReplicaId};
 use crate::range::ByteRange;
 use crate::scrub::ScrubAsk;
+use crate::volume_row::{Change, Refusal, VolumeRow};
 use crate::wire::Header;
 
 /// A connection attempt to a replica; never used again within an engine.

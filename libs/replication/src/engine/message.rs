@@ -3,11 +3,11 @@
 use super::connection::RECONNECT_LAST;
 use super::peer::Link;
 use super::{Command, Engine, LinkId};
+use crate::authorization::RightRefusal;
 use crate::body::Body;
-use crate::catalogue::EjectReason;
 use crate::ids::{CacheId, ConfigSeq, IoId, Milestone, OpId, ReplicaId};
-use crate::right::RightRefusal;
 use crate::time::{LEASE, LEASE_MARGIN, Time};
+use crate::volume_row::EjectReason;
 use crate::wire::{Header, Kind, Status};
 
 /// What a message was sent for: decides what its answer means and whether it is sent again.

@@ -15,51 +15,37 @@
 //!
 //! One engine lives for one epoch; its process never takes another.
 
-mod checkpoint;
-mod clean;
 mod connection;
-mod copy;
 mod event;
-mod extents;
 mod grow;
-mod holes;
 mod io;
-mod leave;
-mod locks;
 mod membership;
 mod message;
-mod milestone;
-mod missed;
 mod peer;
-mod read;
-mod repair;
 mod resync;
 mod scrub;
 mod snapshot;
-mod source;
 mod start;
 mod state;
 mod stop;
-mod tracker;
-mod verdict;
-mod waiting;
+mod wait_reason;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::bitmap::Bitmap;
-use crate::catalogue::VolumeRow;
 use crate::ids::{Epoch, IoId, OpId, ReplicaId, VolumeId};
 use crate::time::Time;
+use crate::volume_row::VolumeRow;
 
-use copy::CopyJob;
 use io::Io;
-use locks::Locks;
-use milestone::Milestones;
+use io::dirty_regions::Tracker;
+use io::locks::Locks;
+use membership::rollback_detection::Milestones;
 use peer::Peer;
+use resync::copy::CopyJob;
 use scrub::Scrubs;
 use snapshot::Snapshots;
-use tracker::Tracker;
 
 pub use event::{Command, Event, IoError, LinkId, Request};
 pub use scrub::{LOOK, ScrubStatus};

@@ -8,12 +8,12 @@ use super::connection::RECONNECT_FIRST;
 use super::message::{Purpose, Sent};
 use super::resync::Sync;
 use super::{Command, LinkId, REQUEST_DEADLINE, SILENCE, UNREACHABLE_AFTER};
-use crate::catalogue::EjectReason;
+use crate::authorization::RightRefusal;
 use crate::ids::{CacheId, Loss, Milestone, OpId, ReplicaId};
-use crate::info::Info;
-use crate::right::RightRefusal;
 use crate::time::Time;
+use crate::volume_row::EjectReason;
 use crate::wire::Kind;
+use crate::wire::payloads::Info;
 
 /// Where a connection stands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -22,9 +22,9 @@ use super::io::Io;
 use super::message::{Message, Purpose};
 use super::{Command, Engine, Phase};
 use crate::body::Body;
-use crate::catalogue::{Change, SnapshotTrouble};
 use crate::ids::{IoId, ReplicaId, SnapshotId, View};
 use crate::time::Time;
+use crate::volume_row::{Change, SnapshotTrouble};
 use crate::wire::{BEGUN, Kind, Status};
 
 /// How long writes are held for a snapshot at most. Kernels and programs bear it; a copy that shares blocks takes

@@ -3,11 +3,11 @@
 use super::message::{Message, Purpose};
 use super::{Command, Engine, FailReason, Phase};
 use crate::bitmap::Bitmap;
-use crate::catalogue::MemberState;
 use crate::ids::ReplicaId;
-use crate::info::Info;
 use crate::range::{BLOCK, REGION};
 use crate::time::Time;
+use crate::volume_row::MemberState;
+use crate::wire::payloads::Info;
 use crate::wire::{DIRTY_MAP, Kind};
 
 impl<P: Clone> Engine<P> {

@@ -1,8 +1,8 @@
 //! What an engine says of itself.
 
-#[cfg(doc)]
-use crate::catalogue::Change;
 use crate::ids::ReplicaId;
+#[cfg(doc)]
+use crate::volume_row::Change;
 
 /// What the engine is doing.
 #[derive(Clone, PartialEq, Eq, Debug)]

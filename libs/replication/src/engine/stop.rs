@@ -1,6 +1,6 @@
 //! How an engine ends: in order, superseded, or because it can't go on.
 
-use super::locks::Locks;
+use super::io::locks::Locks;
 use super::message::{Message, Purpose};
 use super::{Command, Engine, FailReason, IoError, Phase, STOP_DEADLINE};
 use crate::ids::{IoId, ReplicaId};

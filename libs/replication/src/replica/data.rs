@@ -6,9 +6,9 @@ use crate::body::Body;
 use crate::digest::{self, Digests};
 use crate::extents::{self, Extent};
 use crate::ids::{ConfigSeq, ConnId, ReplicaId};
-use crate::info::Reader;
 use crate::range::{BLOCK, ByteRange};
 use crate::time::Time;
+use crate::wire::payloads::Reader;
 use crate::wire::{DIRTY_MAP, Header, Kind, MAX_CONTROL, Status, flags};
 
 impl<P: Clone> Replica<P> {

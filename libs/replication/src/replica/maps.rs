@@ -12,14 +12,14 @@ use thiserror::Error;
 
 use super::StoredPage;
 use crate::bitmap::Bitmap;
-use crate::disk::{
+use crate::ids::{ConfigSeq, ReplicaId, VolumeId};
+use crate::metadata_format::{
     BITS, BODY, Copy, FormatError, PAGE, PageId, Superblock, WORDS, decode_copy, decode_superblock,
     encode_page, newest,
 };
-use crate::ids::{ConfigSeq, ReplicaId, VolumeId};
-use crate::info::Roster;
 use crate::range::{BLOCK, ByteRange, REGION};
 use crate::time::Time;
+use crate::wire::payloads::Roster;
 
 /// Lowered bits wait this long for more of them: a page write every second is nothing, one per flush is
 /// a third of a flush.

@@ -21,13 +21,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use uuid::Uuid;
 
+use crate::authorization::{Authorised, RightRefusal};
 use crate::body::Body;
 use crate::digest::Digests;
-use crate::disk::{Page, PageId, Superblock};
 use crate::extents::Extent;
 use crate::ids::{CacheId, ConnId, Epoch, ReplicaId, SnapshotId, View, VolumeId};
+use crate::metadata_format::{Page, PageId, Superblock};
 use crate::range::ByteRange;
-use crate::right::{Authorised, RightRefusal};
 use crate::time::{LEASE, Time};
 use crate::wire::{Header, Kind, Status};
 

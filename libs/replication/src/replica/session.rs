@@ -1,11 +1,11 @@
 //! Promises, views and leases: who may use this replica.
 
 use super::{Command, Opening, Replica, Session, Waiting, refuse_right, reply};
+use crate::authorization::{Authorised, RightRefusal};
 use crate::body::Body;
 use crate::ids::{ConnId, Loss, Milestone, OpId, View};
-use crate::info::{Info, Roster};
-use crate::right::{Authorised, RightRefusal};
 use crate::time::Time;
+use crate::wire::payloads::{Info, Roster};
 use crate::wire::{Header, Kind, Status, flags};
 
 impl<P: Clone> Replica<P> {

@@ -11,17 +11,17 @@
 use std::convert::Infallible;
 
 use proptest::prelude::*;
-use stor_replication::disk::{
-    BODY, Copy, FormatError, PAGE, PageId, SLOTS, Superblock, VERSION, decode_copy, decode_superblock,
-    encode_page, newest,
-};
 use stor_replication::ids::{
     CacheId, ConfigSeq, Epoch, Lineage, Loss, Milestone, OpId, ReplicaId, View, VolumeId,
 };
-use stor_replication::info::{Info, Roster};
+use stor_replication::metadata_format::{
+    BODY, Copy, FormatError, PAGE, PageId, SLOTS, Superblock, VERSION, decode_copy, decode_superblock,
+    encode_page, newest,
+};
 use stor_replication::range::MAX_VOLUME;
 use stor_replication::replica::{LoadError, Replica};
 use stor_replication::time::Time;
+use stor_replication::wire::payloads::{Info, Roster};
 use stor_replication::wire::{
     Framed, HEADER, Header, Kind, MAX_CONTROL, MAX_PAYLOAD, Status, WireError, crc32c, flags,
 };
@@ -242,8 +242,8 @@ fn a_page_counts_only_in_its_place_and_for_its_owner() {
 #[test]
 fn places_do_not_overlap() {
     let last = 64_u64 << 40;
-    let regions = (last >> 20).div_ceil(stor_replication::disk::BITS);
-    let blocks = (last >> 16).div_ceil(stor_replication::disk::BITS);
+    let regions = (last >> 20).div_ceil(stor_replication::metadata_format::BITS);
+    let blocks = (last >> 16).div_ceil(stor_replication::metadata_format::BITS);
     let mut ends = vec![PageId::Superblock.offset(true)];
     assert_eq!(PageId::Dirty(0).offset(false), 2 * PAGE as u64);
     ends.push(PageId::Dirty(regions - 1).offset(true));

@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use stor_replication::authorization::Authorised;
 use stor_replication::body::Body;
-use stor_replication::catalogue::{Change, EjectReason, Member, MemberState, Refusal, VolumeRow, decide};
 use stor_replication::digest::{self, Digests, Unit};
-use stor_replication::disk::{PAGE, PageId, Superblock, encode_page};
 use stor_replication::engine::{self, Engine, IoError, LinkId, Request, SnapshotAsk, Start};
 use stor_replication::extents::{self, Extent};
 use stor_replication::ids::{
     CacheId, ConfigSeq, ConnId, Epoch, IoId, Lineage, Loss, Milestone, OpId, ReplicaId, ScrubRun, SnapshotId,
     View, VolumeId,
 };
-use stor_replication::info::{Info, Roster};
+use stor_replication::metadata_format::{PAGE, PageId, Superblock, encode_page};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{self, DiskAction, DiskError, Replica};
-use stor_replication::right::Authorised;
 use stor_replication::scrub::{Finding, ScrubAsk, ScrubEnd};
 use stor_replication::time::Time;
+use stor_replication::volume_row::{Change, EjectReason, Member, MemberState, Refusal, VolumeRow, decide};
+use stor_replication::wire::payloads::{Info, Roster};
 use stor_replication::wire::{DIRTY_MAP, Header, Kind, Status, flags};
 use uuid::Uuid;
 

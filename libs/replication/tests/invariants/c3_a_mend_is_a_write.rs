@@ -1,9 +1,9 @@
 //= docs/replication.md#C3
 //! What a scrub found is mended under a lock, from a member that has everything, durably, and looked at again.
 
-use stor_replication::catalogue::Change;
 use stor_replication::digest::Unit;
 use stor_replication::scrub::ScrubEnd;
+use stor_replication::volume_row::Change;
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, C, Rig, block, cache, row};

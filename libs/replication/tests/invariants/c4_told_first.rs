@@ -1,10 +1,10 @@
 //= docs/replication.md#C4
 //! The catalogue hears of what was found before it is mended, and of everything before its cursor passes it, once.
 
-use stor_replication::catalogue::Change;
 use stor_replication::digest::Unit;
 use stor_replication::engine;
 use stor_replication::scrub::{MOST_FOUND, ScrubEnd, ScrubReport};
+use stor_replication::volume_row::Change;
 use stor_replication::wire::{Kind, Status};
 
 use super::bench::{A, B, C, Rig, SIZE, row};

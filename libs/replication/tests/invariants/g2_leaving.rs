@@ -2,9 +2,9 @@
 //! A replica that is to go is removed by its engine, when all is equal and those that stay are there; then it is
 //! no replica any more.
 
-use stor_replication::catalogue::{Change, EjectReason, Refusal, VolumeRow, decide};
 use stor_replication::engine;
 use stor_replication::ids::{ConfigSeq, ReplicaId};
+use stor_replication::volume_row::{Change, EjectReason, Refusal, VolumeRow, decide};
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, C, Rig, block, row};

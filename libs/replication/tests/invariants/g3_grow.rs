@@ -2,12 +2,12 @@
 //! A volume grows: its replicas first, durably, then the row, then whoever uses it.
 
 use stor_replication::bitmap::Bitmap;
-use stor_replication::catalogue::{Change, Refusal, VolumeRow, decide};
-use stor_replication::disk::BITS;
 use stor_replication::engine;
 use stor_replication::ids::ConfigSeq;
+use stor_replication::metadata_format::BITS;
 use stor_replication::range::{BLOCK, ByteRange, REGION};
 use stor_replication::replica;
+use stor_replication::volume_row::{Change, Refusal, VolumeRow, decide};
 use stor_replication::wire::{Kind, Status};
 
 use super::bench::{A, B, Bench, Rig, SIZE, cache, disk, row, status, view};

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use stor_replication::body::Body;
-use stor_replication::catalogue::{Change, EjectReason};
 use stor_replication::engine::State;
 use stor_replication::ids::{Milestone, ReplicaId};
-use stor_replication::info::Roster;
 use stor_replication::replica;
+use stor_replication::volume_row::{Change, EjectReason};
+use stor_replication::wire::payloads::Roster;
 use stor_replication::wire::{Kind, flags};
 
 use super::bench::{A, B, Bench, C, Rig, SIZE, Sent, block, cache, row, view};

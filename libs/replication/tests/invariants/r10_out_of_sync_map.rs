@@ -3,8 +3,8 @@
 //! and is cleared only by copies.
 
 use stor_replication::body::Body;
-use stor_replication::disk::PageId;
 use stor_replication::ids::ConfigSeq;
+use stor_replication::metadata_format::PageId;
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, Bench, C, Rig, block, cache, pages, row, view};

@@ -2,9 +2,9 @@
 //! A returning replica gets what the others know it missed and what it wrote itself; unknown is never clean.
 
 use stor_replication::body::Body;
-use stor_replication::disk::PageId;
 use stor_replication::extents::{self, Extent};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId};
+use stor_replication::metadata_format::PageId;
 use stor_replication::range::BLOCK;
 use stor_replication::wire::{DIRTY_MAP, Kind, Status};
 

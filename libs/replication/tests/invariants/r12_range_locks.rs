@@ -1,9 +1,9 @@
 //= docs/replication.md#R12
 //! Overlapping writes are never in flight together, a read waits for one, a copy excludes both.
 
-use stor_replication::catalogue::Change;
 use stor_replication::engine::Request;
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::Change;
 use stor_replication::wire::{Kind, Status};
 
 use super::bench::{A, B, C, Rig, Sent, block, row};

@@ -1,11 +1,11 @@
 //= docs/replication.md#R14
 //! A request for another volume, replica, epoch, config, from a stranger or without a right does nothing.
 
+use stor_replication::authorization::RightRefusal;
 use stor_replication::body::Body;
 use stor_replication::engine::State;
 use stor_replication::ids::{ConnId, Epoch, ReplicaId, VolumeId};
 use stor_replication::replica;
-use stor_replication::right::RightRefusal;
 use stor_replication::wire::{Framed, Header, Kind, MAX_RIGHT, Status, WireError, crc32c, flags};
 
 use super::bench::{A, B, Bench, Rig, Sent, VOLUME, authorised, block, disk, row, status, view};

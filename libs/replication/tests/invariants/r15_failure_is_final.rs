@@ -3,8 +3,8 @@
 
 use stor_replication::body::Body;
 use stor_replication::ids::Loss;
-use stor_replication::info::Info;
 use stor_replication::replica::{Command, DiskAction, DiskError, Event};
+use stor_replication::wire::payloads::Info;
 use stor_replication::wire::{Kind, Status, flags};
 
 use super::bench::{A, B, Bench, Rig, block, cache, disk, row, status, view};

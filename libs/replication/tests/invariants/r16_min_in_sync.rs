@@ -1,9 +1,9 @@
 //= docs/replication.md#R16
 //! Rather than shrink below its minimum the set waits.
 
-use stor_replication::catalogue::{Change, EjectReason, Refusal, decide};
 use stor_replication::engine::State;
 use stor_replication::ids::Milestone;
+use stor_replication::volume_row::{Change, EjectReason, Refusal, decide};
 
 use super::bench::{A, B, C, Rig, block, cache, lost, row, view};
 

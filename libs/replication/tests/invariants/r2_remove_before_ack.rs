@@ -1,9 +1,9 @@
 //= docs/replication.md#R2
 //! A member is left out only after the catalogue has removed it and a remaining one has stored that.
 
-use stor_replication::catalogue::{Change, EjectReason};
 use stor_replication::engine::{FailReason, IoError, State};
 use stor_replication::ids::Milestone;
+use stor_replication::volume_row::{Change, EjectReason};
 use stor_replication::wire::{Kind, Status};
 
 use super::bench::{A, B, C, Rig, block, row, view};

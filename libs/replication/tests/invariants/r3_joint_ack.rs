@@ -1,8 +1,8 @@
 //= docs/replication.md#R3
 //! From the proposal of an addition until its outcome is known, the new one's answer is needed too.
 
-use stor_replication::catalogue::Change;
 use stor_replication::engine::{Event, Request};
+use stor_replication::volume_row::Change;
 use stor_replication::wire::{Kind, flags};
 
 use super::bench::{A, B, C, Rig, SIZE, Sent, block, row, view};
@@ -60,7 +60,7 @@ fn a_refusal_ends_the_attempt_and_the_wait() {
     rig.answer_if(|sent| sent.replica == A);
     // Somebody else changed the row: the addition is refused.
     rig.row.revision += 1;
-    let refusal = Some(stor_replication::catalogue::Refusal::NoSuchReplica { replica: B });
+    let refusal = Some(stor_replication::volume_row::Refusal::NoSuchReplica { replica: B });
     let (proposal, _) = rig.proposed.remove(0);
     let row = rig.row.clone();
     rig.step(Event::Outcome {

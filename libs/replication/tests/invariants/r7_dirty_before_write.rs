@@ -2,8 +2,8 @@
 //! A region's dirty bit is durable before the first write to it reaches the disk.
 
 use stor_replication::body::Body;
-use stor_replication::disk::PageId;
 use stor_replication::engine::{Event, Request};
+use stor_replication::metadata_format::PageId;
 use stor_replication::range::ByteRange;
 use stor_replication::replica::DiskError;
 use stor_replication::wire::{Kind, Status, flags};

@@ -88,7 +88,7 @@ fn a_loss_is_remembered_until_an_engine_has_made_it_good() {
     bench.open(1, view(1, 0), &[]);
     let mut bench = bench.restart(cache(2));
     // The next engine stores its view and dies before it has repaired anything.
-    let roster = stor_replication::info::Roster {
+    let roster = stor_replication::wire::payloads::Roster {
         in_sync: vec![A, B],
         absent: Vec::new(),
     };

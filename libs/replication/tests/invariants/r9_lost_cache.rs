@@ -1,9 +1,9 @@
 //= docs/replication.md#R9
 //! A member that comes back with another cache identity has lost what it had not flushed.
 
-use stor_replication::catalogue::{Change, EjectReason};
 use stor_replication::engine::{Request, State};
 use stor_replication::ids::Milestone;
+use stor_replication::volume_row::{Change, EjectReason};
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, C, Rig, Sent, block, cache, lost, row, view};

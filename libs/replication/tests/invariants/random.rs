@@ -3,11 +3,11 @@
 
 use proptest::prelude::*;
 use stor_replication::body::Body;
-use stor_replication::catalogue::{EjectReason, MemberState, Refusal};
 use stor_replication::engine::{self, Engine, LinkId, Request, Start};
 use stor_replication::ids::{ConnId, IoId, OpId, ReplicaId};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{self, DiskError, MAX_IN_FLIGHT};
+use stor_replication::volume_row::{EjectReason, MemberState, Refusal};
 use stor_replication::wire::{DIRTY_MAP, Header, Kind, Status, flags};
 
 use super::bench::{A, B, Bench, C, SIZE, VOLUME, at, row, view};

@@ -195,7 +195,7 @@ fn what_is_missing_is_noticed() {
             "r1_all_members_ack",
         ),
         ("H7", "controller/src/catalogue/tests.rs", "guests"),
-        ("H6", "satellite/src/attach/plan/tests.rs", "guest"),
+        ("H6", "satellite/src/attach/next_step/tests.rs", "guest"),
     ] {
         let mut broken = whole.clone();
         let named = broken.sources[parent].replace(&format!("mod {module};\n"), "");

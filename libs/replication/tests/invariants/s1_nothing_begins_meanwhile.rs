@@ -1,8 +1,8 @@
 //= docs/replication.md#S1
 //! While a snapshot is made no write begins; those under way end first, and all is flushed.
 
-use stor_replication::catalogue::Change;
 use stor_replication::engine::{Request, SnapshotStage};
+use stor_replication::volume_row::Change;
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, Rig, block, row, snapshot, view};

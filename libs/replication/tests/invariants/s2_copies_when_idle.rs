@@ -2,8 +2,8 @@
 //! A replica makes its copy when no write is under way in its disk, and answers when it is there.
 
 use stor_replication::body::Body;
-use stor_replication::catalogue::Change;
 use stor_replication::replica::{Command, Copied, DiskAction, Event, SnapshotError};
+use stor_replication::volume_row::Change;
 use stor_replication::wire::{BEGUN, Kind, Status};
 
 use super::bench::{A, B, Bench, Rig, block, disk, row, snapshot, status, view};

@@ -1,8 +1,8 @@
 //= docs/replication.md#S3
 //! No snapshot while members may differ, or while one lacks what was acknowledged.
 
-use stor_replication::catalogue::Change;
 use stor_replication::engine::Request;
+use stor_replication::volume_row::Change;
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, Rig, block, cache, row};

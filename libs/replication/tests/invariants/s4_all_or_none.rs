@@ -1,7 +1,7 @@
 //= docs/replication.md#S4
 //! A snapshot is ready when every member has its copy of one undisturbed attempt and the catalogue agrees.
 
-use stor_replication::catalogue::{Change, Refusal, SnapshotTrouble, decide};
+use stor_replication::volume_row::{Change, Refusal, SnapshotTrouble, decide};
 use stor_replication::wire::{Kind, Status};
 
 use super::bench::{A, B, C, Rig, block, row, snapshot, view};

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use stor_replication::catalogue::{Change, SnapshotTrouble};
 use stor_replication::engine::GATE;
+use stor_replication::volume_row::{Change, SnapshotTrouble};
 use stor_replication::wire::Kind;
 
 use super::bench::{A, B, Rig, block, row};

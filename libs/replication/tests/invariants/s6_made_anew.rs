@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use stor_replication::range::ByteRange;
-use stor_replication::recopy::{Digest, Recopy, Source, Target, Trouble, UNIT};
+use stor_replication::snapshot_rebuild::{Digest, Recopy, Source, Target, Trouble, UNIT};
 
 const SIZE: u64 = 10 * UNIT + 4096;
 

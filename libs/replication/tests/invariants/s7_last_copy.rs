@@ -1,7 +1,7 @@
 //= docs/replication.md#S7
 //! A copy of a snapshot that is where no replica is any more goes when nobody needs it.
 
-use stor_replication::recopy::each_holds_its_own;
+use stor_replication::snapshot_rebuild::each_holds_its_own;
 
 #[test]
 fn it_stays_until_every_replica_has_its_own() {

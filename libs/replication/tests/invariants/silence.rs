@@ -2,8 +2,8 @@
 //! has a slow disk or considers its promise gets its ten seconds.
 
 use stor_replication::body::Body;
-use stor_replication::catalogue::{Change, EjectReason};
 use stor_replication::engine::{REQUEST_DEADLINE, Request, SILENCE, UNREACHABLE_AFTER};
+use stor_replication::volume_row::{Change, EjectReason};
 use stor_replication::wire::{Kind, Status};
 
 use super::bench::{A, B, Rig, block, row};

@@ -1,12 +1,12 @@
 //! Step by step: a state, an event, and exactly the commands that follow.
 
 use stor_replication::body::Body;
-use stor_replication::disk::PageId;
 use stor_replication::engine::{Command, Event, IoError, LinkId, Request, Start, State};
 use stor_replication::ids::{ConnId, Epoch, IoId, OpId};
-use stor_replication::info::Roster;
+use stor_replication::metadata_format::PageId;
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{self, DiskAction};
+use stor_replication::wire::payloads::Roster;
 use stor_replication::wire::{DIRTY_MAP, Header, Kind, MAX_CONTROL, Status, flags};
 
 use super::bench::{A, B, Bench, Rig, SIZE, VOLUME, at, block, disk, pages, row, status, view};

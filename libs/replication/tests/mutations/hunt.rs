@@ -4,7 +4,7 @@ use std::panic;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use stor_replication::defect::{Defect, switch};
+use stor_replication::mutations::{Defect, switch};
 
 use super::simulation;
 use super::table::{Caught, failing, write};

@@ -1,5 +1,5 @@
 //! Shows that the tests of this crate notice what they are there for: each deliberate defect of
-//! `stor_replication::defect` is switched on and must be caught, by a test of a rule, by the simulation, or by
+//! `stor_replication::mutations` is switched on and must be caught, by a test of a rule, by the simulation, or by
 //! both. What catches what is the table in `docs/replication.md`.
 //!
 //! Needs the feature `defects`, for this crate alone:

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use stor_replication::defect::Defect;
+use stor_replication::mutations::Defect;
 
 /// Whatever the tests do, they use up their processor time by then.
 const GIVEN_UP: Duration = Duration::from_mins(20);

@@ -1,8 +1,8 @@
 //! What must hold at any moment, and what must have come true after the healing.
 
-use stor_replication::catalogue::{EjectReason, MemberState};
 use stor_replication::engine::{Request, State};
 use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::{EjectReason, MemberState};
 
 use super::disk::{BLOCK, Data, Disk};
 use super::world::{SECOND, SIZE, World};

@@ -9,9 +9,11 @@ use std::sync::Arc;
 
 use stor_replication::bitmap::Bitmap;
 use stor_replication::digest::{self, Digests, Unit};
-use stor_replication::disk::{BITS, Copy, PAGE, PageId, WORDS, decode_copy, decode_superblock, newest};
 use stor_replication::extents::Extent;
 use stor_replication::ids::{ConfigSeq, Epoch, Milestone, ReplicaId, SnapshotId, VolumeId};
+use stor_replication::metadata_format::{
+    BITS, Copy, PAGE, PageId, WORDS, decode_copy, decode_superblock, newest,
+};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::{DiskAction, DiskError, StoredPage};
 

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use stor_replication::body::Body;
-use stor_replication::catalogue::{Change, VolumeRow};
 use stor_replication::engine::{self, Command, Engine, FailReason, IoError, Request, Start, State};
 use stor_replication::extents::Extent;
 use stor_replication::ids::{Epoch, IoId};
 use stor_replication::range::ByteRange;
+use stor_replication::volume_row::{Change, VolumeRow};
 use stor_replication::wire::{Kind, flags};
 
 use super::aims::Moment;

@@ -1,7 +1,7 @@
 //! What goes wrong, and when: each seed has its own selection.
 
-use stor_replication::catalogue::MemberState;
-use stor_replication::disk::{PAGE, PageId, decode_superblock};
+use stor_replication::metadata_format::{PAGE, PageId, decode_superblock};
+use stor_replication::volume_row::MemberState;
 
 use stor_replication::ids::{ConfigSeq, Milestone};
 

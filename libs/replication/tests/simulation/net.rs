@@ -1,10 +1,10 @@
 //! Connections: in order each way, delayed, stalled by a cut, ended with messages under way lost or not.
 
+use stor_replication::authorization::Authorised;
 use stor_replication::body::Body;
 use stor_replication::engine::{self, LinkId};
 use stor_replication::ids::{ConnId, ReplicaId};
 use stor_replication::replica;
-use stor_replication::right::Authorised;
 use stor_replication::wire::{Header, Kind, WireError};
 
 use super::disk::Data;

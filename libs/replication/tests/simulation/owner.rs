@@ -1,8 +1,8 @@
 //! The catalogue, and those who change it besides engines: agents and the operator.
 
-use stor_replication::catalogue::{Change, MemberState, Refusal, VolumeRow, decide};
 use stor_replication::engine::{self, State};
 use stor_replication::ids::{ConnId, ReplicaId};
+use stor_replication::volume_row::{Change, MemberState, Refusal, VolumeRow, decide};
 use stor_replication::wire::{Header, Kind, Status, flags};
 
 use super::aims::Moment;

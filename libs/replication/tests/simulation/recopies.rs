@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use stor_replication::catalogue::MemberState;
 use stor_replication::ids::{ReplicaId, SnapshotId};
 use stor_replication::range::ByteRange;
-use stor_replication::recopy::{Digest, Recopy, Source, Target, UNIT};
+use stor_replication::snapshot_rebuild::{Digest, Recopy, Source, Target, UNIT};
+use stor_replication::volume_row::MemberState;
 
 use super::blocks::Blocks;
 use super::disk::{BLOCK, Unfinished};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use stor_replication::disk::{PageId, Superblock, encode_page};
 use stor_replication::ids::{CacheId, ConnId, Epoch, ReplicaId};
+use stor_replication::metadata_format::{PageId, Superblock, encode_page};
 use stor_replication::replica::{self, Command, DiskAction, DiskError, Replica};
 use stor_replication::wire::{Kind, Status};
 

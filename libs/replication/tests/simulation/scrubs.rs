@@ -8,10 +8,10 @@
 
 use std::collections::BTreeMap;
 
-use stor_replication::catalogue::{Change, Refusal};
 use stor_replication::engine;
 use stor_replication::ids::{ReplicaId, ScrubRun};
 use stor_replication::scrub::{ScrubAsk, ScrubReport};
+use stor_replication::volume_row::{Change, Refusal};
 
 use super::disk::BLOCK;
 use super::rng::Rng;

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stor_replication::catalogue::{Change, Refusal};
 use stor_replication::engine::{self, SnapshotAsk};
 use stor_replication::ids::{ReplicaId, SnapshotId};
 use stor_replication::replica::{self, Copied, SnapshotError};
+use stor_replication::volume_row::{Change, Refusal};
 use uuid::Uuid;
 
 use super::disk::Running;

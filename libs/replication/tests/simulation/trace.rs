@@ -133,7 +133,7 @@ pub(crate) fn engine_event(event: &engine::Event<Data>) -> String {
     }
 }
 
-pub(crate) fn row(row: &stor_replication::catalogue::VolumeRow) -> String {
+pub(crate) fn row(row: &stor_replication::volume_row::VolumeRow) -> String {
     let members: Vec<String> = row.in_sync().map(|id| id.to_string()).collect();
     format!(
         "rev {} view {} in sync {{{}}} owner {:?}",

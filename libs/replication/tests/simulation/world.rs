@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::time::Duration;
 
 use stor_replication::body::Body;
-use stor_replication::catalogue::{Change, Member, MemberState, Refusal, VolumeRow};
 use stor_replication::engine::{self, Engine, LinkId, Request};
 use stor_replication::ids::{
     CacheId, ConfigSeq, ConnId, Epoch, Lineage, Milestone, OpId, ReplicaId, View, VolumeId,
 };
 use stor_replication::replica::{self, Replica};
 use stor_replication::time::Time;
+use stor_replication::volume_row::{Change, Member, MemberState, Refusal, VolumeRow};
 use stor_replication::wire::Header;
 use uuid::Uuid;
 
@@ -353,7 +353,7 @@ impl World {
                 let state = if fresh {
                     MemberState::Stale {
                         since: None,
-                        reason: stor_replication::catalogue::EjectReason::New,
+                        reason: stor_replication::volume_row::EjectReason::New,
                     }
                 } else {
                     MemberState::InSync

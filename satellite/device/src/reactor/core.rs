@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use rustix::net::sockopt;
 
 use super::op::{Kind, Next, Op, OpId, Ops, Return};
-use super::piece::{Outgoing, Piece};
+use super::segment::{Outgoing, Piece};
 use super::slot::{Fd, Slots};
 use super::{Completion, MAX_MOVING, MAX_OPS, Outcome};
 use crate::buffer::Buf;

@@ -15,7 +15,7 @@ use rustix::net::{self, RecvFlags, SendAncillaryBuffer, SendFlags, SocketFlags};
 use super::core::Core;
 use super::disk::{DiskPool, Job, Work};
 use super::op::{Kind, Op, OpId, Return};
-use super::piece::{Outgoing, PARTS_AT_ONCE};
+use super::segment::{Outgoing, PARTS_AT_ONCE};
 use super::slot::Slot;
 use super::waker::Waker;
 use super::{Completion, ReactorError};

@@ -3,7 +3,7 @@
 use nix::libc;
 
 use super::op::OpId;
-use super::piece::{Outgoing, PARTS_AT_ONCE};
+use super::segment::{Outgoing, PARTS_AT_ONCE};
 
 /// Message headers kept for later sends.
 const SPARE_GATHERS: usize = 16;

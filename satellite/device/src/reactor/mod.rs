@@ -14,8 +14,8 @@ mod disk;
 mod epoll;
 mod gather;
 mod op;
-mod piece;
 mod ring;
+mod segment;
 mod slot;
 mod uring;
 mod waker;
@@ -32,15 +32,15 @@ use thiserror::Error;
 use self::core::Core;
 use self::epoll::Epoll;
 use self::op::Kind;
-use self::piece::Outgoing;
 use self::slot::{Nature, Slots, set_nonblocking};
 use self::uring::Uring;
 use crate::buffer::{Buf, Shared};
+use segment::Outgoing;
 
 pub use self::op::{DriverCommand, Sync};
-pub use self::piece::{INLINE_MAX, Inline, Piece};
 pub use self::slot::Fd;
 pub use self::waker::Waker;
+pub use segment::{INLINE_MAX, Inline, Piece};
 
 /// Operations that move data and are under way at the same time; more wait their turn inside.
 pub const MAX_MOVING: usize = 4096;
@@ -372,7 +372,7 @@ impl Reactor {
     /// 64 of them. Completes with what that call returned.
     pub fn write_stream(&mut self, fd: Fd, pieces: Vec<Piece>, token: u64) {
         match Outgoing::new(pieces) {
-            Some(out) if (1..=piece::PARTS_AT_ONCE).contains(&out.parts()) => {
+            Some(out) if (1..=segment::PARTS_AT_ONCE).contains(&out.parts()) => {
                 self.core.admit(fd, token, Kind::WriteStream { out });
             }
             _ => self.core.refuse(token, Kind::PollIn, invalid()),

@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use rustix::io::Errno;
 use socket2::SockAddr;
 
-use super::piece::{Outgoing, Piece};
+use super::segment::{Outgoing, Piece};
 use crate::buffer::{Buf, Shared};
 
 /// Whether a write is on stable storage when it completes.

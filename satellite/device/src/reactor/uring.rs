@@ -19,8 +19,8 @@ use super::core::Core;
 use super::disk::{DiskPool, Job, Work};
 use super::gather::Gathers;
 use super::op::{Kind, OpId, Return, Sync};
-use super::piece::{Outgoing, PARTS_AT_ONCE};
 use super::ring::{GENERATIONS, Generation, check};
+use super::segment::{Outgoing, PARTS_AT_ONCE};
 use super::waker::Waker;
 use super::{Completion, ReactorError};
 

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use stor_replication::ids::SnapshotId;
 
 use super::{Key, Storage};
-use crate::agent::copies::CopyWish;
-use crate::agent::desired::{Desired, WantedReplica, Wish};
-use crate::agent::keeper::PoolReport;
-use crate::agent::known::{KnownChange, KnownError};
-use crate::agent::recopies;
-use crate::replicas::{ReplicaReport, ReplicaSpec, ReplicaState, Server};
+use crate::agent::inventory::{KnownChange, KnownError};
+use crate::agent::storage::pool_worker::PoolReport;
+use crate::desired::{Desired, WantedReplica, Wish};
+use crate::replica_server::{ReplicaReport, ReplicaSpec, ReplicaState, Server};
+use crate::snapshot::file_pool::CopyWish;
+use crate::snapshot::rebuild;
 
 impl Storage {
     /// Takes from the server's list what is no more to be served, once the server has shown that it has it:
@@ -66,7 +66,7 @@ impl Storage {
 
     pub(super) fn serve(&self) {
         if let Some(server) = &self.server {
-            server.show(recopies::shown(&self.desired, &self.rooms()));
+            server.show(rebuild::shown(&self.desired, &self.rooms()));
             let copies = self.desired.copies.iter();
             let unwanted = copies.filter(|(_, copy)| copy.wish == CopyWish::Delete);
             server.give_up(unwanted.map(|(key, _)| *key).collect());

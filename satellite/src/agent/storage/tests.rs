@@ -13,10 +13,10 @@ use std::time::Duration;
 use stor_replication::ids::{Lineage, SnapshotId};
 use tempfile::TempDir;
 
-use super::told::copy_status;
+use super::report::copy_status;
 use super::*;
-use crate::agent::desired::WantedReplica;
-use crate::peers::Peers;
+use crate::desired::WantedReplica;
+use crate::peer_tls::Peers;
 use crate::pool::Kind;
 use crate::pool::lvm::{Device, Thin, tests as lvm};
 
@@ -101,7 +101,7 @@ async fn a_replica_that_may_be_in_the_making_is_not_deleted_yet() {
     };
     tokio::time::timeout(PATIENCE, deleted).await.unwrap();
     assert!(storage.server.as_ref().unwrap().report().is_empty());
-    let left = crate::pool::replica::has_volumes(&pool).unwrap();
+    let left = crate::pool::file::replica_files::has_volumes(&pool).unwrap();
     assert!(!left, "files are left of a deleted replica");
 }
 
@@ -117,7 +117,8 @@ fn a_copy_is_missing_only_when_it_was_to_be_kept_before_it_was_looked_for() {
             wish: looked,
             size: 4096,
         };
-        let found = crate::agent::copies::Copies::default().look(pool.path(), &BTreeMap::from([(key, work)]));
+        let found =
+            crate::snapshot::file_pool::Copies::default().look(pool.path(), &BTreeMap::from([(key, work)]));
         copy_status(key, CopyWish::Keep, &found[&key], None).state()
     };
     assert_eq!(
@@ -128,8 +129,8 @@ fn a_copy_is_missing_only_when_it_was_to_be_kept_before_it_was_looked_for() {
     assert_eq!(told(CopyWish::Recopy), Told::Unspecified);
     assert_eq!(told(CopyWish::Keep), Told::Missing);
     // Its content is gone: nobody may take it for a volume of zeroes.
-    let data = crate::pool::replica::ReplicaFiles::of(pool.path(), key.0, key.2).data;
-    let copy = crate::replicas::snapshot::path_of(&data, key.1, key.2);
+    let data = crate::pool::file::replica_files::ReplicaFiles::of(pool.path(), key.0, key.2).data;
+    let copy = crate::snapshot::create::path_of(&data, key.1, key.2);
     std::fs::create_dir_all(copy.parent().unwrap()).unwrap();
     std::fs::write(&copy, []).unwrap();
     assert_eq!(told(CopyWish::Keep), Told::Missing);

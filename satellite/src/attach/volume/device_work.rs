@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use stor_device::blockdev::Claim;
 
 use super::super::device::{ALL_NBD, Connected, DeviceError, Devices, Found};
-use super::super::plan::Device;
 use super::super::process;
 use super::{DEVICE_IS_SLOW, DeviceDone, VolumeTask, Written};
-use crate::agent::desired::TransportKind;
-use crate::control;
+use crate::attach::next_step::Device;
+use crate::desired::TransportKind;
+use crate::engine_control;
 
 /// Between attempts on a device that is used or fails: people are told within a second of its release.
 const DEVICE_AGAIN: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ impl VolumeTask {
         let (devices, volume) = (Arc::clone(&self.context.devices), self.volume);
         self.written = Written::UnderWay(now);
         // One that has failed refuses everything until the volume is attached anew.
-        let is_taken = self.engine_state() != Some(control::State::Failed);
+        let is_taken = self.engine_state() != Some(engine_control::State::Failed);
         self.writing.spawn_blocking(move || {
             let claim = devices.claim(volume)?;
             if is_taken && let Some(claim) = &claim {

@@ -8,12 +8,12 @@ use stor_replication::ids::Epoch;
 use tokio::process::Child;
 use tokio::time::Instant;
 
-use super::super::link::{Link, LinkEvent, News};
-use super::super::plan::Goal;
 use super::super::process::{self, ProcessId};
 use super::{Running, VolumeTask};
-use crate::agent::desired::TransportKind;
-use crate::control::{self, FromEngine, State, ToEngine, Transport};
+use crate::attach::engine_link::{Link, LinkEvent, News};
+use crate::attach::next_step::Goal;
+use crate::desired::TransportKind;
+use crate::engine_control::{self, FromEngine, State, ToEngine, Transport};
 
 /// Back-off after an engine ended: the first pause and the longest.
 const ENGINE_BACK_OFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
@@ -252,7 +252,7 @@ impl VolumeTask {
                 path: self.context.paths.nbd_socket(self.volume),
             },
         };
-        let config = control::Config {
+        let config = engine_control::Config {
             name: volume.name.clone(),
             epoch: running.epoch,
             row: volume.row.clone(),

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use stor_replication::catalogue::Change;
 use stor_replication::ids::Epoch;
+use stor_replication::volume_row::Change;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::engine::STRANGER;
 use super::{Purpose, VolumeTask, rank};
-use crate::agent::ask::{Question, Reply};
-use crate::agent::row::{self, Volume};
-use crate::control::ToEngine;
+use crate::catalogue_requests::{Question, Reply};
+use crate::desired::volume_row::{self, Volume};
+use crate::engine_control::ToEngine;
 
 /// Proposals of one engine that are open at once. It has one.
 const OPEN_PROPOSALS: usize = 32;
@@ -99,7 +99,7 @@ impl VolumeTask {
                     return;
                 };
                 let refusal = match &reply {
-                    Reply::Refused { .. } => Some(row::refusal(&volume.row, &change)),
+                    Reply::Refused { .. } => Some(volume_row::refusal(&volume.row, &change)),
                     Reply::Row(_) => None,
                 };
                 let row = volume.row;

@@ -3,10 +3,10 @@
 use stor_proto::satellite as proto;
 use stor_replication::engine::SnapshotStage;
 
-use super::super::plan::{Device, Goal};
 use super::VolumeTask;
-use crate::agent::desired::TransportKind;
-use crate::control::{Report, State};
+use crate::attach::next_step::{Device, Goal};
+use crate::desired::TransportKind;
+use crate::engine_control::{Report, State};
 
 /// The status of a volume; `None` when there is nothing to say.
 pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
@@ -167,7 +167,7 @@ fn query(path: &str) -> String {
 }
 
 fn syncing(report: &Report) -> Vec<proto::SyncProgress> {
-    let progress = |progress: &crate::control::Progress| proto::SyncProgress {
+    let progress = |progress: &crate::engine_control::Progress| proto::SyncProgress {
         replica: progress.replica.0,
         total_bytes: progress.total_bytes,
         done_bytes: progress.done_bytes,
@@ -175,7 +175,7 @@ fn syncing(report: &Report) -> Vec<proto::SyncProgress> {
     report.syncing.iter().map(progress).collect()
 }
 
-fn scrub(scrub: &crate::control::Scrub) -> proto::ScrubProgress {
+fn scrub(scrub: &crate::engine_control::Scrub) -> proto::ScrubProgress {
     proto::ScrubProgress {
         run: scrub.run.0,
         cursor: scrub.cursor,

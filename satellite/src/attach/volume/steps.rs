@@ -1,13 +1,13 @@
 //! Carries out what the plan decides.
 
-use stor_replication::catalogue::Change;
+use stor_replication::volume_row::Change;
 use tokio::time::Instant;
 
 use super::super::device::{Ending, Wish};
-use super::super::plan::Step;
 use super::{DeviceDone, VolumeTask};
-use crate::agent::desired::TransportKind;
-use crate::failure;
+use crate::attach::next_step::Step;
+use crate::desired::TransportKind;
+use crate::failpoint;
 
 impl VolumeTask {
     pub(super) fn carry_out(&mut self, step: Step, now: Instant) {
@@ -26,14 +26,14 @@ impl VolumeTask {
                     let wish = self.wish(TransportKind::Ublk);
                     self.operate(now, move |devices| {
                         let made = devices.make(volume, &wish);
-                        failure::point("device-made");
+                        failpoint::point("device-made");
                         DeviceDone::Made(made, wish.read_only)
                     });
                     return;
                 }
                 self.operate(now, move |devices| {
                     let mounted = devices.mount(volume);
-                    failure::point("device-made");
+                    failpoint::point("device-made");
                     DeviceDone::Mounted(mounted)
                 });
             }
@@ -42,7 +42,7 @@ impl VolumeTask {
                 let (volume, size) = (self.volume, self.served_size());
                 self.operate(now, move |devices| {
                     let resized = devices.resize(volume, size);
-                    failure::point("device-grown");
+                    failpoint::point("device-grown");
                     DeviceDone::Resized(resized, size)
                 });
             }
@@ -62,7 +62,7 @@ impl VolumeTask {
                 };
                 self.operate(now, move |devices| {
                     let down = devices.take_down(volume, &name, how);
-                    failure::point("device-taken-down");
+                    failpoint::point("device-taken-down");
                     DeviceDone::Down(down)
                 });
             }
@@ -74,11 +74,11 @@ impl VolumeTask {
             }
             Step::Spawn { epoch } => {
                 self.spawn(epoch, now);
-                failure::point("engine-spawned");
+                failpoint::point("engine-spawned");
             }
             Step::Promote { epoch } => {
                 self.promote(epoch, now);
-                failure::point("engine-promoted");
+                failpoint::point("engine-promoted");
             }
             Step::StopEngine => self.stop_engine(now),
             Step::Kill => self.kill(now),
@@ -107,7 +107,7 @@ impl VolumeTask {
             self.relink = false;
             self.operate(now, move |devices| {
                 let connected = devices.connect(volume, &wish);
-                failure::point("device-connected");
+                failpoint::point("device-connected");
                 DeviceDone::Connected(connected, wish)
             });
             return;
@@ -116,7 +116,7 @@ impl VolumeTask {
         let read_only = self.engine.as_ref().is_some_and(|engine| engine.read_only);
         self.operate(now, move |devices| {
             let attached = devices.attach(volume, &name, read_only);
-            failure::point("device-connected");
+            failpoint::point("device-connected");
             DeviceDone::Attached(attached, read_only)
         });
     }

@@ -7,7 +7,7 @@ use super::*;
 
 /// As it is opened, but for what the kernel says.
 fn opened(room: ThinRoom) -> ThinPool {
-    let id = make::take(&room, &thin(), &spec(&thin()), &opener()).unwrap();
+    let id = create::take(&room, &thin(), &spec(&thin()), &opener()).unwrap();
     ThinPool {
         name: "sp01".to_owned(),
         path: room.path(),
@@ -93,7 +93,7 @@ fn a_pool_is_served_beside_a_group_of_the_same_name_and_says_which_is_to_be_rena
     let remedy = "`vgrename other NEWNAME` (of node s2)";
     let told = pool.obstacle(Usage::default()).unwrap().to_string();
     assert!(told.contains(remedy), "{told}");
-    let take = |pool: &ThinPool| make::take(&pool.room, &thin(), &spec(&thin()), &opener());
+    let take = |pool: &ThinPool| create::take(&pool.room, &thin(), &spec(&thin()), &opener());
     let told = take(&pool).unwrap_err().to_string();
     assert!(told.contains(remedy), "{told}");
     machine.has_group_twice(false);
@@ -104,7 +104,7 @@ fn a_pool_is_served_beside_a_group_of_the_same_name_and_says_which_is_to_be_rena
 #[test]
 fn a_pool_is_served_without_disks_that_it_is_not_on() {
     let (machine, room) = Machine::with_replica();
-    let take = || make::take(&room, &thin(), &spec(&thin()), &opener());
+    let take = || create::take(&room, &thin(), &spec(&thin()), &opener());
     let id = take().unwrap();
     machine.lacks(1);
     assert!(matches!(take(), Err(ThinError::MissingDisks { count: 1, .. })));

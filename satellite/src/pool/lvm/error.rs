@@ -6,8 +6,8 @@ use thiserror::Error;
 use uuid::Uuid;
 
 use super::METADATA_FULL_PERCENT;
-use crate::pool::command::CommandError;
-use crate::pool::disk::DiskError;
+use crate::pool::disk::lsblk::DiskError;
+use crate::pool::subprocess::CommandError;
 
 /// Why a thin pool, or a replica in it, can't be used.
 #[derive(Debug, Error)]

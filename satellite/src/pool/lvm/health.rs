@@ -1,9 +1,9 @@
 //! What keeps a thin pool from being used: disks that are away, metadata that is full or broken.
 
-use super::mapped::Fill;
+use super::dm_status::Fill;
 use super::report::{Group, Lv};
-use super::room::ThinRoom;
-use super::{METADATA_FULL_PERCENT, ThinError, cut_short};
+use super::thin_volumes::ThinRoom;
+use super::{METADATA_FULL_PERCENT, ThinError, crash_recovery};
 
 /// Refuses a volume group of which disks are away.
 pub(super) fn missing(group: &Group) -> Result<(), ThinError> {
@@ -19,7 +19,11 @@ pub(super) fn missing(group: &Group) -> Result<(), ThinError> {
 /// Refuses a thin pool that is on disks that are away; `all` is what is in its group. With all of its own disks there, what LVM says of
 /// its volumes is true: without one of them, nobody could have changed anything in it.
 pub(super) fn is_whole(pool: &Lv, all: &[Lv]) -> Result<(), ThinError> {
-    let is_part = |lv: &&Lv| lv.name.strip_prefix(&pool.name).is_some_and(cut_short::is_part);
+    let is_part = |lv: &&Lv| {
+        lv.name
+            .strip_prefix(&pool.name)
+            .is_some_and(crash_recovery::is_part)
+    };
     if all.iter().filter(is_part).any(|lv| lv.health == PARTIAL) {
         return missing(&pool.group);
     }
@@ -70,8 +74,8 @@ impl ThinRoom {
 
 #[cfg(test)]
 mod tests {
-    use super::super::run::Lvm;
     use super::*;
+    use crate::pool::lvm::command::Lvm;
 
     /// What helps against the one does not help against the other.
     #[test]

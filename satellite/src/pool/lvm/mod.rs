@@ -11,47 +11,47 @@
 
 #[cfg(test)]
 mod away_tests;
+pub mod command;
 mod config;
-pub mod cut_short;
+pub mod crash_recovery;
+mod create;
+#[cfg(test)]
+mod create_tests;
+mod destroy;
+pub mod dm_status;
 mod error;
+pub mod exclusive_usage;
 mod filter;
 mod health;
-mod make;
-#[cfg(test)]
-mod make_tests;
-pub mod mapped;
-pub mod own;
 pub mod report;
-pub mod room;
-pub mod run;
-mod said;
+mod report_cache;
 #[cfg(test)]
 pub(crate) mod tests;
-mod unmake;
+pub mod thin_volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use stor_replication::disk::{PAGE, Superblock, decode_superblock};
 use stor_replication::ids::CacheId;
+use stor_replication::metadata_format::{PAGE, Superblock, decode_superblock};
 use uuid::Uuid;
 
 pub use self::error::ThinError;
-pub use self::make::was_refused;
-use self::mapped::{Fill, Mapped};
 use self::report::Lv;
-use self::room::{Pair, Part, ThinRoom, owner};
-use self::run::Lvm;
 use super::backing::{Backing, Key, Room};
-use super::cache::Cache;
-use super::command::CommandError;
-use super::content::Consent;
-use super::drive::{self, Drive};
-use super::identity::Identity;
+use super::disk::diskseq::{self, Drive};
+use super::disk::fingerprint::Consent;
+use super::disk::identity::Identity;
 use super::probe::Snapshots;
+use super::subprocess::CommandError;
+use super::write_cache_id::Cache;
 use super::{FULL_BELOW, Opener, PoolError, PoolSpec, Usage};
+use command::Lvm;
+pub use create::was_refused;
+use dm_status::{Fill, Mapped};
+use thin_volumes::{Pair, Part, ThinRoom, owner};
 
 /// Nothing new is put into a pool whose metadata is fuller than this, in percent: when it is full, the pool is
 /// read-only and its replicas fail.
@@ -102,7 +102,7 @@ pub struct Device {
 /// Goes on with giving up a thin pool that was made of disks, wherever that was cut short.
 pub fn give_up_rest(spec: &PoolSpec, thin: &Thin, lvm: &Lvm, opener: &Opener) -> Result<(), ThinError> {
     let room = thin.room(lvm);
-    unmake::unmake_rest(&room, spec, thin, opener, unmake::Disks::real())
+    destroy::unmake_rest(&room, spec, thin, opener, destroy::Disks::real())
 }
 
 /// What is in a thin pool, as last looked at.
@@ -135,8 +135,8 @@ impl ThinPool {
     /// Checks the thin pool and takes it; makes it where that is asked for and was never done.
     pub fn open(spec: &PoolSpec, thin: &Thin, lvm: &Lvm, opener: &Opener) -> Result<Self, PoolError> {
         let room = thin.room(lvm);
-        make::make_if_asked(&room, thin, spec, opener, unmake::Disks::real())?;
-        let id = make::take(&room, thin, spec, opener)?;
+        create::make_if_asked(&room, thin, spec, opener, destroy::Disks::real())?;
+        let id = create::take(&room, thin, spec, opener)?;
         let mut pool = Self {
             name: spec.name.clone(),
             path: spec.path.clone(),
@@ -185,7 +185,7 @@ impl ThinPool {
             if lv.name == self.room.pool {
                 self.view.pool = lv;
             } else if lv.pool != self.room.pool {
-                if !make::is_hidden(&lv.name) {
+                if !create::is_hidden(&lv.name) {
                     self.view.beside = Some(lv);
                 }
             } else if let Some((volume, replica, part)) = owner(&lv.name) {
@@ -202,7 +202,7 @@ impl ThinPool {
 
     /// The drives that the thin pool is on, below all that is mapped.
     fn drives_now(&self) -> Vec<Drive> {
-        self.device().map(drive::below).unwrap_or_default()
+        self.device().map(diskseq::below).unwrap_or_default()
     }
 
     fn device(&self) -> Option<u64> {
@@ -245,9 +245,9 @@ impl Backing for ThinPool {
     fn cache(&self, boot: &str, before: Option<&Cache>) -> (CacheId, Option<Cache>) {
         // In this order: what joins the pool after the look has to be known to have been there before it.
         let device = self.device();
-        let paths = device.map(drive::paths_below).unwrap_or_default();
-        let now = (drive::latest(), self.drives_now(), paths);
-        let disks = device.map(drive::disks_below).unwrap_or_default();
+        let paths = device.map(diskseq::paths_below).unwrap_or_default();
+        let now = (diskseq::latest(), self.drives_now(), paths);
+        let disks = device.map(diskseq::disks_below).unwrap_or_default();
         let before = before.map(|before| before.in_drives(&now.1, &disks));
         let cache = Cache::next(before.as_ref(), boot, self.id, now, Drive::is_there);
         (cache.id, Some(cache))
@@ -276,9 +276,9 @@ impl Backing for ThinPool {
 
     fn occupant(&self) -> Option<String> {
         let pool = &self.view.pool;
-        let inside = self.view.others.iter().find(|lv| !lv.has(room::OURS));
+        let inside = self.view.others.iter().find(|lv| !lv.has(thin_volumes::OURS));
         let other = inside.or(self.view.beside.as_ref())?;
-        unmake::is_made_for(&pool.group, pool).then(|| self.room.full(&other.name))
+        destroy::is_made_for(&pool.group, pool).then(|| self.room.full(&other.name))
     }
 
     fn obstacle(&self, usage: Usage) -> Option<PoolError> {
@@ -392,7 +392,7 @@ impl Backing for ThinPool {
         // Something may have been removed since the last look.
         self.room.forget();
         self.ask_lvm()?;
-        let others = self.view.others.iter().filter(|lv| lv.has(room::OURS));
+        let others = self.view.others.iter().filter(|lv| lv.has(thin_volumes::OURS));
         let mut left = self.view.replicas.values().flat_map(Pair::parts).chain(others);
         if let Some(first) = left.next() {
             return Err(ThinError::NotEmpty {
@@ -404,7 +404,7 @@ impl Backing for ThinPool {
             .into());
         }
         tracing::debug!(pool = self.name, "the thin pool is given up");
-        unmake::unmake(&self.room, &unmake::wipe_ends)?;
+        destroy::unmake(&self.room, &destroy::wipe_ends)?;
         Ok(true)
     }
 }

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use super::run::Lvm;
-use crate::pool::command::CommandError;
+use super::command::Lvm;
+use crate::pool::subprocess::CommandError;
 
 /// What is asked for.
 const FIELDS: &str = "vg_name,vg_uuid,vg_tags,vg_missing_pv_count,lv_name,lv_uuid,lv_tags,lv_size,segtype,pool_lv,\

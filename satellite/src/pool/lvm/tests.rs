@@ -18,9 +18,9 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::pool::Kind;
-use crate::pool::content::Content;
-use crate::pool::disk::{Disk, Left};
-use crate::pool::identity::Identity;
+use crate::pool::disk::fingerprint::Content;
+use crate::pool::disk::identity::Identity;
+use crate::pool::disk::lsblk::{Disk, Left};
 
 /// A machine with the fake `lvm`.
 pub(crate) struct Machine {
@@ -230,8 +230,8 @@ pub(crate) fn opener() -> Opener {
 }
 
 /// Nothing may be done with disks.
-pub(super) fn none() -> unmake::Disks<'static> {
-    unmake::Disks {
+pub(super) fn none() -> destroy::Disks<'static> {
+    destroy::Disks {
         look: &|_| panic!("disks are looked at without need"),
         tells_of: &|_, _| false,
         wipe: &|path| panic!("{} is wiped without need", path.display()),
@@ -260,14 +260,14 @@ fn make_wiping(
         }
         Ok(vec![found])
     };
-    let disks = unmake::Disks {
+    let disks = destroy::Disks {
         look: &look,
         overwrite,
         ..none()
     };
     let spec = spec(thin);
-    make::make_if_asked(room, thin, &spec, &opener(), disks)?;
-    make::take(room, thin, &spec, &opener())
+    create::make_if_asked(room, thin, &spec, &opener(), disks)?;
+    create::take(room, thin, &spec, &opener())
 }
 
 pub(crate) const LIMIT: Duration = Duration::from_mins(1);
@@ -321,7 +321,7 @@ fn a_pool_whose_making_hangs_is_made_by_doing_it_again() {
 #[test]
 fn a_pool_whose_end_was_cut_short_anywhere_leaves_nothing() {
     let steps = at_each_step(&["before", "after"], make_pool, |room| {
-        unmake::unmake(room, &|_| Ok(()))?;
+        destroy::unmake(room, &|_| Ok(()))?;
         // The label of a disk in no group counts as an unused disk; it is the only thing that may be left.
         let idle = report::disks(&room.lvm)?;
         for (path, _) in idle {
@@ -340,7 +340,7 @@ fn a_pool_whose_end_was_cut_short_is_given_up_by_the_next_process() {
     let steps = at_each_step(&["before", "after", "half"], before, |room| {
         let (thin, known) = (thin(), Some(id.get()));
         let opener = Opener { known, ..opener() };
-        match make::take(
+        match create::take(
             room,
             &Thin {
                 make: false,
@@ -349,14 +349,14 @@ fn a_pool_whose_end_was_cut_short_is_given_up_by_the_next_process() {
             &spec(&thin),
             &opener,
         ) {
-            Ok(_) => unmake::unmake(room, &|_| Ok(())),
+            Ok(_) => destroy::unmake(room, &|_| Ok(())),
             Err(ThinError::Command(error)) => Err(error.into()),
-            Err(_) => unmake::unmake_rest(
+            Err(_) => destroy::unmake_rest(
                 room,
                 &spec(&thin),
                 &thin,
                 &opener,
-                unmake::Disks {
+                destroy::Disks {
                     look: &|_| Ok(vec![disk(Some("holds data"), Some(Left::Data))]),
                     tells_of: &|_, _| true,
                     wipe: &|_| Ok(()),
@@ -372,7 +372,7 @@ fn a_pool_whose_end_was_cut_short_is_given_up_by_the_next_process() {
 /// the disk was wiped.
 fn wiped(room: &ThinRoom, id: Uuid, found: &Disk) -> bool {
     let wiped = std::cell::Cell::new(false);
-    let disks = unmake::Disks {
+    let disks = destroy::Disks {
         look: &|_| Ok(vec![found.clone()]),
         tells_of: &|_, _| true,
         wipe: &|_| {
@@ -385,7 +385,7 @@ fn wiped(room: &ThinRoom, id: Uuid, found: &Disk) -> bool {
         known: Some(id),
         ..opener()
     };
-    unmake::unmake_rest(room, &spec(&thin()), &thin(), &opener, disks).unwrap();
+    destroy::unmake_rest(room, &spec(&thin()), &thin(), &opener, disks).unwrap();
     wiped.get()
 }
 
@@ -394,7 +394,7 @@ fn a_disk_that_is_anothers_by_now_is_left_alone() {
     let machine = Machine::new();
     let room = machine.room(LIMIT);
     let id = make(&room, &thin(), &disk(None, None)).unwrap();
-    unmake::unmake(&room, &|_| Ok(())).unwrap();
+    destroy::unmake(&room, &|_| Ok(())).unwrap();
     let signature = |name: &str| Some(Left::Signature(name.to_owned()));
     for (why, left, expected) in [
         ("is mounted on /data", None, false),
@@ -524,7 +524,7 @@ fn what_is_not_ours_is_left_alone() {
         "it is ours from then on"
     );
     // Given back, the group stays, with a pool that says nothing of us.
-    unmake::unmake(&room, &|_| Ok(())).unwrap();
+    destroy::unmake(&room, &|_| Ok(())).unwrap();
     let mut left = machine.state();
     left.retain(|line| !line.ends_with("full: error"));
     assert_eq!(left, before);
@@ -630,7 +630,7 @@ fn a_pool_of_another_node_or_cluster_is_refused_and_one_that_is_away_is_not_made
         devices: Vec::new(),
         ..thin()
     };
-    let take = |opener: Opener| make::take(&room, &there, &spec(&there), &opener);
+    let take = |opener: Opener| create::take(&room, &there, &spec(&there), &opener);
     for other in [
         Opener {
             node: "s2".to_owned(),
@@ -653,11 +653,11 @@ fn a_pool_of_another_node_or_cluster_is_refused_and_one_that_is_away_is_not_made
         Err(ThinError::Exchanged { .. })
     ));
     machine.shows_group(false);
-    let disks = unmake::Disks {
+    let disks = destroy::Disks {
         look: &|_| Ok(vec![disk(None, None)]),
         ..none()
     };
-    make::make_if_asked(&room, &thin(), &spec(&thin()), &known(id), disks).unwrap();
+    create::make_if_asked(&room, &thin(), &spec(&thin()), &known(id), disks).unwrap();
     assert!(matches!(take(known(id)), Err(ThinError::Gone { .. })));
     assert!(machine.state().is_empty(), "nothing was made in its place");
 }

@@ -1,0 +1,16 @@
+//! The subcommands of `storctl`, one module for each kind of object.
+
+pub(super) mod class;
+pub(super) mod completion;
+pub(super) mod controller;
+pub(super) mod disk;
+pub(super) mod event;
+pub(super) mod join_token;
+pub(super) mod node;
+pub(super) mod pool;
+pub(super) mod replica;
+pub(super) mod snapshot;
+pub(super) mod status;
+pub(super) mod tenant;
+pub(super) mod token;
+pub(super) mod volume;
