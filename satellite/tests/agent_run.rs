@@ -7,20 +7,19 @@
     clippy::panic
 )]
 
-mod fake_controller;
-
 use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-use fake_controller::{Visit, credentials, leader, visit};
 use stor_pki::Identity;
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use uuid::Uuid;
+
+use crate::fake_controller::{self, Visit, credentials, leader, visit};
 
 const NODE: &str = "s1";
 

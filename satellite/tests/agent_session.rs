@@ -7,12 +7,9 @@
     clippy::panic
 )]
 
-mod fake_controller;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use fake_controller::{Manner, controller, leader, trust, visit};
 use stor_pki::Identity;
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
@@ -25,6 +22,8 @@ use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
+
+use crate::fake_controller::{self, Manner, controller, leader, trust, visit};
 
 /// The satellite's side.
 struct Satellite {

@@ -26,7 +26,7 @@ use stor_api::objects::{ControllerRole, Health, JoinTokenSpec, MemberRole, NodeS
 
 use crate::network::Network;
 use crate::ports::Ports;
-use crate::{leftovers, process, vm, wait};
+use crate::{leftovers, process, wait};
 
 pub use machines::{SECOND, machine_of};
 
@@ -102,7 +102,7 @@ impl Cluster {
     /// Starts one in a directory that `prepare` has put something into or under.
     pub fn start_prepared(prepare: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Self> {
         // The processor of a virtual machine is slow, and no test there is about controllers.
-        let inside = std::env::var_os(vm::INSIDE).is_some();
+        let inside = std::env::var_os(wait::INSIDE).is_some();
         Self::start_with(&["--empty"], if inside { 1 } else { CONTROLLERS.len() }, prepare)
     }
 

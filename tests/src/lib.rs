@@ -3,7 +3,6 @@
 #![expect(clippy::print_stdout, reason = "what a test measured is read in its output")]
 
 pub mod block;
-pub mod clients;
 pub mod cluster;
 pub mod database;
 pub mod files;
@@ -12,7 +11,6 @@ pub mod history;
 pub mod http;
 pub mod kubernetes;
 pub mod leftovers;
-pub mod lossy;
 pub mod maps;
 pub mod medium;
 pub mod nbd;
@@ -27,5 +25,6 @@ pub mod skip;
 pub mod stranger;
 pub mod vm;
 pub mod volume;
-pub mod wait;
 pub mod writer;
+
+pub use stor_test_support::{clients, lossy, wait};

@@ -27,12 +27,6 @@ pub fn may_grow_ext4() -> anyhow::Result<bool> {
         .contains(rustix::thread::CapabilitySet::SYS_RESOURCE))
 }
 
-/// Says so when the kernel that runs is older than this.
-pub fn older_than(version: (u32, u32)) -> Option<String> {
-    let (major, minor) = version;
-    (stor_device::kernel_version::version() < version).then(|| format!("Linux {major}.{minor}"))
-}
-
 /// What a node lacks for a transport, as it says itself; `None` when it lacks nothing.
 pub fn without_transport(cluster: &Cluster, node: &str, transport: &str) -> anyhow::Result<Option<String>> {
     let node = cluster.run(cluster.client().node(node))?;

@@ -1,8 +1,9 @@
 //! Deliberate defects, one rule or one care left out each, to show that the tests would notice.
 //!
-//! They exist only with the feature `defects`, which no crate asks for: `tests/mutations` is built with it,
-//! and the daemons refuse to be (see [`crate::DEFECTS`]). Without the feature `defect!(Name)` is the constant
-//! `false` and nothing of it is compiled. With it, one defect is on at a time, for one thread.
+//! They exist only with the feature `defects`, which only the package `stor-replication-mutations` enables,
+//! for its own build of this source. The daemons do not compile with it (see [`crate::DEFECTS`]). Without the
+//! feature `defect!(Name)` is the constant `false` and nothing of it is compiled. With it, one defect is on at
+//! a time, for one thread.
 
 /// Whether a defect is on; `false` where they are not compiled in.
 #[cfg(feature = "defects")]

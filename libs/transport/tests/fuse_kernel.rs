@@ -22,7 +22,7 @@ use std::thread::{self, JoinHandle};
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use stor_device::loopdev;
-use stor_tests::clients::{run, run_ok};
+use stor_test_support::clients::{run, run_ok};
 use stor_transport::fuse::{self, Answer, Connection, Data, Errno, READ_BUFFER, Session};
 use tempfile::TempDir;
 
@@ -313,8 +313,11 @@ fn carries_a_loop_device_with_a_file_system() {
 
 #[test]
 fn another_server_takes_the_connection_over() {
-    if let Some(missing) = stor_tests::skip::older_than((6, 9)) {
-        stor_test_support::skipped("fuse_kernel::another_server_takes_the_connection_over", missing);
+    if stor_device::kernel_version::version() < (6, 9) {
+        stor_test_support::skipped(
+            "fuse_kernel::another_server_takes_the_connection_over",
+            "Linux 6.9",
+        );
         return;
     }
     let Some(mut mounted) = Mounted::new(false) else {

@@ -7,14 +7,14 @@
     clippy::panic
 )]
 
-mod memory;
-
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 
-use stor_tests::clients::{self, Export};
+use stor_test_support::clients::{self, Export};
 use stor_transport::nbd;
 use tempfile::TempDir;
+
+use crate::memory;
 
 const SIZE: u64 = 64 << 20;
 

@@ -6,12 +6,10 @@
     clippy::panic
 )]
 
-mod common;
-
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 
-use common::{Driver, on_both, pattern};
+use crate::common::{Driver, on_both, pattern};
 use nix::libc::{EBADF, EINVAL, O_DIRECT};
 use stor_device::{Buf, Choice, Fd, Outcome, Piece, Reactor, Shared, Sync};
 

@@ -6,15 +6,13 @@
     clippy::panic
 )]
 
-mod common;
-
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use common::{on_both, pattern};
+use crate::common::{on_both, pattern};
 use nix::libc::{EBADF, EBUSY, ECANCELED, ECONNREFUSED, EINVAL, ENOBUFS};
 use stor_device::reactor::MAX_OPS;
 use stor_device::{Buf, Choice, Outcome, Piece, Reactor, Shared};

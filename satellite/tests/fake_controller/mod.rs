@@ -1,6 +1,11 @@
 //! Controllers that do what a test says, for the tests of the agent.
 
-#![allow(dead_code, reason = "each test file uses its part")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic
+)]
 
 use std::pin::Pin;
 use std::sync::LazyLock;

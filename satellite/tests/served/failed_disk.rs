@@ -7,9 +7,9 @@ use stor_replication::ids::Loss;
 use stor_replication::metadata_format::{PAGE, decode_superblock};
 use stor_replication::wire::{Kind, Status, flags};
 use stor_satellite::replica_server::ReplicaState;
-use stor_tests::lossy::{self, Disk};
+use stor_test_support::lossy::{self, Disk};
 
-use crate::storage::{BLOCK, REPLICA, Storage, wait_for};
+use super::storage::{BLOCK, REPLICA, Storage, wait_for};
 
 #[test]
 fn a_replica_is_opened_anew_when_its_disk_takes_writes_again() {

@@ -5,7 +5,7 @@ use stor_replication::metadata_format::BITS;
 use stor_replication::range::REGION;
 use stor_replication::wire::{DIRTY_MAP, Kind, Status, flags};
 
-use crate::storage::{BLOCK, Storage, wait_for};
+use super::storage::{BLOCK, Storage, wait_for};
 
 /// Of its sparse files, only what is written takes room.
 #[test]

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use stor_replication::wire::flags;
 
-use crate::storage::{SIZE, Storage, wait_for};
+use super::storage::{SIZE, Storage, wait_for};
 
 /// A small file system of its own, gone with this.
 struct Disk {

@@ -10,10 +10,11 @@ use anyhow::Context as _;
 
 use super::{Kernel, Output, Setup, Vm, disk};
 use crate::cluster::PROGRAMS;
+use crate::wait::INSIDE;
 use crate::{leftovers, skip};
 
-/// Set inside: how many times as long as elsewhere whatever waits there may wait.
-pub(crate) const INSIDE: &str = "STOR_TESTS_IN_VM";
+/// The module of the test binary that holds all tests that run in virtual machines.
+const SUITE: &str = "kernel";
 /// For controllers: how many times as long as elsewhere heartbeats and elections take.
 const SLOWNESS: &str = "STOR_TEST_SLOWNESS";
 /// Set, it has tests of operations that are cut short try every step.
@@ -31,6 +32,8 @@ const LIMIT_EVERY_STEP: Duration = Duration::from_hours(1);
 
 /// Runs the body of the test named `test` in a virtual machine with `memory` MiB, a file system of disks on `/var/tmp`
 /// and one empty disk for each of `disks` (bytes): `/dev/ubdb`, `/dev/ubdc` and so on. Controllers are calmer there than elsewhere.
+///
+/// `test` is the path of the test below the module `kernel`.
 pub fn inside(
     kernel: &Kernel,
     test: &str,
@@ -90,7 +93,7 @@ fn run_there(
     let output = vm.try_within(
         env::var_os(EVERY_STEP).map_or(LIMIT, |_| LIMIT_EVERY_STEP),
         &format!(
-            "cd / && {settings} exec '{}' --exact '{test}' --include-ignored --nocapture",
+            "cd / && {settings} exec '{}' --exact '{SUITE}::{test}' --include-ignored --nocapture",
             program.display()
         ),
     )?;

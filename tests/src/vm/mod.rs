@@ -30,7 +30,6 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::leftovers;
 
-pub(crate) use inside::INSIDE;
 pub use inside::{EVERY_STEP, SNAPSHOTS, inside};
 pub use kernel::Kernel;
 

@@ -1,4 +1,4 @@
-//! Waiting for what the cluster does by itself. Deadlines are there to end a test that hangs; no test says how
+//! Waiting for a condition by polling. Deadlines are there to end a test that hangs; no test says how
 //! fast something has to be.
 
 use std::env;
@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-use crate::vm::INSIDE;
+/// The variable that is set inside a virtual machine. Its value multiplies every deadline.
+pub const INSIDE: &str = "STOR_TESTS_IN_VM";
 
 /// Far above what anything takes on a busy machine.
 pub const LONG: Duration = Duration::from_secs(150);

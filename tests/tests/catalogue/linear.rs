@@ -15,7 +15,7 @@ use stor_tests::cluster::{self, CONTROLLERS, Cluster, STORAGE, machine_of};
 use stor_tests::network::{self, Cut, Network, Traffic};
 use stor_tests::{http, process, skip, wait};
 
-use crate::register::{self, Did, Operation};
+use super::register::{self, Did, Operation};
 
 /// Writers and readers of each register.
 const CLIENTS: usize = 2;

@@ -16,7 +16,7 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use crate::{backup, certificates, floods};
+use super::{backup, certificates, floods};
 
 /// For one call, election included.
 const CALL: Duration = Duration::from_mins(1);

@@ -9,7 +9,7 @@ use stor_pki::{Authority, Credentials, Identity, Trust, certificate_pem};
 use stor_tests::cluster::{CONTROLLERS, Cluster};
 use stor_tests::wait;
 
-use crate::authority::{renews, serves};
+use super::authority::{renews, serves};
 
 const DAY: Duration = Duration::from_hours(24);
 /// A third of a certificate's year, but for the five seconds in which a program begins.

@@ -12,8 +12,8 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use crate::authority::storctl;
-use crate::controllers::commands;
+use super::authority::storctl;
+use super::controllers::commands;
 
 /// All there ever are.
 const ALL: [&str; 7] = ["c1", "c2", "c3", "c4", "c5", "c6", "c7"];

@@ -16,7 +16,7 @@ use stor_tests::medium::Medium;
 use stor_tests::volume::{self, Volume};
 use stor_tests::{skip, wait};
 
-use crate::sharing::{OTHER, attach, wait_nodes};
+use super::sharing::{OTHER, attach, wait_nodes};
 
 const EMULATOR: &str = "qemu-system-x86_64";
 /// Blocks the guest writes to, and the first of them.

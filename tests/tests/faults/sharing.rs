@@ -18,7 +18,7 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, SLOTS, Writer};
 use stor_tests::{process, skip, wait};
 
-use crate::migration;
+use super::migration;
 
 /// The other node: it has no replica, and `k1` can't be reached from it but by those that do.
 pub(crate) const OTHER: &str = "s3";

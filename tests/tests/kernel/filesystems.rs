@@ -13,8 +13,8 @@ use stor_tests::filesystem::{FileSystem, Kind};
 use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 
-use crate::device::{Driver, NODES, of};
-use crate::thin::storctl;
+use super::device::{Driver, NODES, of};
+use super::thin::storctl;
 
 /// xfs wants 300 MiB and more.
 const FOR_A_FILE_SYSTEM: u64 = 5 * volume::SIZE;

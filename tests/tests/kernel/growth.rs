@@ -6,9 +6,9 @@ use stor_tests::volume::{SIZE, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, wait};
 
-use crate::device::{Driver, NODES};
-use crate::filesystems::size_of;
-use crate::thin::storctl;
+use super::device::{Driver, NODES};
+use super::filesystems::size_of;
+use super::thin::storctl;
 
 pub(crate) fn goes_on_whoever_dies(cluster: &Cluster) -> anyhow::Result<()> {
     let volume = Volume::create(cluster, "grows", SIZE, &NODES)?;

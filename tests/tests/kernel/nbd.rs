@@ -17,8 +17,8 @@ use stor_tests::{skip, vm, wait};
 use stor_transport::nbd::{Command, REQUEST_BYTES, parse_request, simple};
 use uuid::Uuid;
 
-use crate::device::{self, Driver, run};
-use crate::{filesystems, growth, uses};
+use super::device::{self, Driver, run};
+use super::{filesystems, growth, uses};
 
 const MEMORY: u32 = 1536;
 

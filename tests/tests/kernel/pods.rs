@@ -13,8 +13,8 @@ use stor_tests::volume::Volume;
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use crate::device::Driver;
-use crate::filesystems::{grows_online, size_of};
+use super::device::Driver;
+use super::filesystems::{grows_online, size_of};
 
 /// A file system's; one grows by 16 MiB or not at all.
 const FILES: i64 = 32 << 20;

@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use stor_tests::vm::{self, Setup, Vm};
 use stor_tests::{cluster, leftovers, skip};
 
-use crate::device::Driver;
+use super::device::Driver;
 
 /// For all but the data.
 const DISK: u64 = 4 << 30;

@@ -14,8 +14,8 @@ use stor_tests::vm::{self, Kernel};
 use stor_tests::volume::Volume;
 use stor_tests::{skip, wait};
 
-use crate::device::run;
-use crate::{thin_mended, thin_steps};
+use super::device::run;
+use super::{thin_mended, thin_steps};
 
 const MEMORY: u32 = 1280;
 pub(crate) const MIB: u64 = 1 << 20;

@@ -13,7 +13,7 @@ use stor_tests::medium::Open;
 use stor_tests::volume::Volume;
 use stor_tests::{http, wait};
 
-use crate::thin::{
+use super::thin::{
     Disk, FIRST, MIB, POOL, Place, SECOND, are_equal, create, make, pool, replica, storctl, take_away, with,
 };
 

@@ -5,7 +5,7 @@ use stor_tests::clients::run_ok;
 use stor_tests::cluster::Cluster;
 use stor_tests::wait;
 
-use crate::thin::{Disk, MIB, POOL, disk_is, storctl, with};
+use super::thin::{Disk, MIB, POOL, disk_is, storctl, with};
 
 /// What `storctl status` says of a pool that is left, once it has this in it.
 fn left(cluster: &Cluster, word: &str) -> anyhow::Result<String> {

@@ -14,9 +14,9 @@ use stor_tests::vm::SNAPSHOTS;
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use crate::device::{Driver, of};
-use crate::filesystems::grow_under_load;
-use crate::thin::{FIRST, MIB, SECOND, are_equal, create, make, storctl, take_away, used, with};
+use super::device::{Driver, of};
+use super::filesystems::grow_under_load;
+use super::thin::{FIRST, MIB, SECOND, are_equal, create, make, storctl, take_away, used, with};
 
 /// Of each file that is written.
 const FILE: u64 = 24;

@@ -9,7 +9,7 @@ use stor_tests::medium::Open;
 use stor_tests::volume::Volume;
 use stor_tests::wait;
 
-use crate::thin::{FIRST, MIB, POOL, replica};
+use super::thin::{FIRST, MIB, POOL, replica};
 
 /// Waits until an event of the first pool says that something was mended.
 fn told(cluster: &Cluster, what: &str) -> anyhow::Result<()> {

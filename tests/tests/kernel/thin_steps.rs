@@ -13,7 +13,7 @@ use stor_tests::vm::EVERY_STEP;
 use stor_tests::volume::Volume;
 use stor_tests::{block, wait};
 
-use crate::thin::{Disk, POOL, Place, replica, storctl};
+use super::thin::{Disk, POOL, Place, replica, storctl};
 
 /// Whose satellite dies.
 const NODE: &str = "s3";

@@ -9,8 +9,8 @@ use stor_tests::cluster::CLIENT;
 use stor_tests::volume::{self, Volume};
 use stor_tests::wait;
 
-use crate::device::{self, Driver};
-use crate::{filesystems, uses};
+use super::device::{self, Driver};
+use super::{filesystems, uses};
 
 /// An agent that was killed in the midst of taking a device down leaves it so.
 #[test]

@@ -11,7 +11,7 @@ use stor_tests::volume::{self, SIZE, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
-use crate::device::{Driver, NODES};
+use super::device::{Driver, NODES};
 
 pub(crate) fn it_fails_is_zeroed_and_only_read(driver: Driver, cluster: &Cluster) -> anyhow::Result<()> {
     let volume = Volume::create(cluster, "db1", SIZE, &NODES)?;

@@ -1,12 +1,10 @@
-//! Shows that the tests of this crate notice what they are there for: each deliberate defect of
+//! Shows that the tests of `stor-replication` notice what they are there for: each deliberate defect of
 //! `stor_replication::mutations` is switched on and must be caught, by a test of a rule, by the simulation, or by
 //! both. What catches what is the table in `docs/replication.md`.
 //!
-//! Needs the feature `defects`, for this crate alone:
-//!
 //! ```text
-//! cargo nextest run -p stor-replication --features defects -E 'test(/^table::/)'             # by the table, quickly
-//! cargo test --release -p stor-replication --features defects --test mutations -- --ignored make_the_table
+//! cargo nextest run -p stor-replication-mutations -E 'test(/^table::/)'    # by the table, quickly
+//! cargo test --release -p stor-replication-mutations -- --ignored make_the_table
 //! ```
 //!
 //! The rule tests and the simulation are compiled in, and are run anew in processes of their own with
@@ -20,11 +18,14 @@
     reason = "a test"
 )]
 
-#[path = "../formats/main.rs"]
+// The shared test sources use the library under this name.
+extern crate stor_replication_mutations as stor_replication;
+
+#[path = "../../tests/formats/mod.rs"]
 mod formats;
-#[path = "../invariants/main.rs"]
+#[path = "../../tests/invariants/mod.rs"]
 mod invariants;
-#[path = "../simulation/main.rs"]
+#[path = "../../tests/simulation/mod.rs"]
 mod simulation;
 
 mod hunt;

@@ -24,7 +24,7 @@ pub(crate) struct Caught {
 }
 
 pub(crate) fn document() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/replication.md")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../docs/replication.md")
 }
 
 /// The rows of the table as they stand: cells between the bars.

@@ -17,7 +17,11 @@ struct Written {
 }
 
 fn root() -> &'static Path {
-    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+    // Two packages at different depths compile this file.
+    let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+    folders
+        .find(|folder| folder.join("docs/replication.md").exists())
+        .unwrap()
 }
 
 fn written() -> Written {
@@ -191,10 +195,10 @@ fn what_is_missing_is_noticed() {
     for (rule, parent, module) in [
         (
             "R1",
-            "libs/replication/tests/invariants/main.rs",
+            "libs/replication/tests/invariants/mod.rs",
             "r1_all_members_ack",
         ),
-        ("H7", "controller/src/catalogue/tests.rs", "guests"),
+        ("H7", "controller/catalogue/src/tests/mod.rs", "guests"),
         ("H6", "satellite/src/attach/next_step/tests.rs", "guest"),
     ] {
         let mut broken = whole.clone();

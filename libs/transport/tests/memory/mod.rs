@@ -1,6 +1,13 @@
 //! An NBD server over memory: the smallest driver of `stor_transport::nbd` there can be, so that real clients can
 //! judge the protocol. One thread per connection, one request at a time.
 
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic
+)]
+
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;

@@ -12,7 +12,7 @@ use stor_api::objects::{
 use stor_tests::cluster::Cluster;
 
 use super::SIZE;
-use crate::copies::{self, files};
+use crate::snapshots::copies::{self, files};
 
 /// What is wrong with a look at the cluster, while it is not what it should be.
 pub(super) type Look = Result<(), String>;

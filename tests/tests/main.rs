@@ -1,0 +1,14 @@
+//! The system test suites, which run real processes.
+//!
+//! They are one binary, so that they are linked once. A new suite needs a `mod` line here.
+
+mod catalogue;
+mod clients;
+mod faults;
+mod kernel;
+mod kubernetes;
+mod nemesis;
+mod power;
+mod programs;
+mod refusals;
+mod snapshots;
