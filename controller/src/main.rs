@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use stor_api::name;
-use stor_controller::policy::Policy;
+use stor_cluster::policy::Policy;
 use stor_controller::restore;
 use stor_controller::server::{self, Running};
 use stor_controller::settings::{Before, Settings, Wanted};

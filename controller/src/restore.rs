@@ -11,10 +11,10 @@ use stor_raft::{Origin, RestoreError, Timing, who_listens};
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::catalogue::command::NewHistory;
-use crate::catalogue::{Action, Catalogue, Command, Refused, authority};
-use crate::cluster::{Trouble, now};
-use crate::identity;
+use stor_catalogue::command::NewHistory;
+use stor_catalogue::{Action, Catalogue, Command, Refused, ca};
+use stor_cluster::cluster::{Trouble, now};
+use stor_cluster::security::credentials;
 use crate::server::{self, StartError};
 use crate::settings::{Settings, SettingsError, Wanted};
 
@@ -84,7 +84,7 @@ pub async fn restore(
     }
     stor_raft::restore::<Catalogue>(dir, &settings.peer(), &draft).await?;
     std::fs::remove_file(&draft).map_err(|error| broken(&draft, error))?;
-    identity::make_anew(dir, authority).map_err(StartError::from)?;
+    credentials::make_anew(dir, authority).map_err(StartError::from)?;
     begin(dir, &settings, &description, timing).await?;
     Ok((settings.complete(dir)?, description))
 }
@@ -129,7 +129,7 @@ async fn begin(
     of: &Description,
     timing: Timing,
 ) -> Result<(), FailedRestore> {
-    let papers = identity::open(dir, settings).map_err(StartError::from)?;
+    let papers = credentials::open(dir, settings).map_err(StartError::from)?;
     let node = server::open(dir, settings, &papers, timing)
         .await
         .map_err(StartError::from)?;
@@ -137,7 +137,7 @@ async fn begin(
         node.lead_alone().await.map_err(StartError::from)?;
         let authority = papers.authority().certificate_pem();
         let mut rows = node.reader().acquire().await.map_err(Trouble::from)?;
-        let former = authority::is_former(&mut rows, &authority).await;
+        let former = ca::is_former(&mut rows, &authority).await;
         drop(rows);
         if former.map_err(Trouble::from)? {
             return Err(FailedRestore::Former);

@@ -16,14 +16,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use uuid::Uuid;
 
-use crate::catalogue::{Action, Catalogue, Command, Refused};
-use crate::cluster::{Cluster, now};
-use crate::identity::{self, IdentityError, Papers};
-use crate::rest::{Entrance, Front, app};
+use stor_catalogue::{Action, Catalogue, Command, Refused};
+use stor_cluster::cluster::{Cluster, now};
+use stor_cluster::security::credentials::{self, IdentityError, Papers};
+use stor_rest::{Entrance, Front, app};
 use crate::settings::{Settings, SettingsError};
-use crate::signing_key::{self, SigningKeyError};
-use crate::threads::Threads;
-use crate::{level, members, reconcile, rest, session, signers, succession};
+use stor_cluster::security::signing_key::{self, SigningKeyError};
+use stor_rest::runtime::Threads;
+use stor_cluster::{upgrade, reconcile, session};
+use stor_cluster::security::{enrollment, signing_key_sync, ca_rotation};
 
 /// Requests under way when the process ends get this long.
 const DRAIN: Duration = Duration::from_secs(3);
@@ -133,8 +134,8 @@ impl StartError {
 
 /// Makes a cluster of one. Continues what an earlier attempt left; not cancel-safe: await it to the end.
 pub async fn init(dir: &Path, settings: Settings, timing: Timing) -> Result<Settings, StartError> {
-    identity::make(dir)?;
-    let node = open(dir, &settings, &identity::open(dir, &settings)?, timing).await?;
+    credentials::make(dir)?;
+    let node = open(dir, &settings, &credentials::open(dir, &settings)?, timing).await?;
     let done = async {
         if !node.is_initialized().await {
             node.initialize().await?;
@@ -149,7 +150,7 @@ pub async fn init(dir: &Path, settings: Settings, timing: Timing) -> Result<Sett
         let command = Command {
             at: now(),
             by: None,
-            action: Action::RaiseLevel { to: level::NEWEST },
+            action: Action::RaiseLevel { to: upgrade::NEWEST },
         };
         node.propose(command).await.map_err(StartError::Init)??;
         let command = Command {
@@ -183,7 +184,7 @@ pub async fn join(
     let seeds: Vec<String> = seeds.iter().map(|seed| stor_pki::bare(seed).to_owned()).collect();
     // Before the token is used.
     check_ports(settings.api_listen, settings.peer_listen).await?;
-    identity::join(dir, &settings, &seeds, token).await?;
+    credentials::join(dir, &settings, &seeds, token).await?;
     let running = start(dir, &settings, timing).await?;
     let joined = stor_raft::join(&seeds, &settings.peer(), &running.cluster.papers.trust).await;
     let complete = match joined {
@@ -206,13 +207,13 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
     let threads = Threads::start().map_err(StartError::Threads)?;
     let listening = {
         let _theirs = threads.enter();
-        rest::listen(address)
+        stor_rest::listen(address)
     };
     let api = listening.map_err(|source| StartError::Api { address, source })?;
     let api_address = api
         .local_addr()
         .map_err(|source| StartError::Api { address, source })?;
-    let papers = Arc::new(identity::open(dir, settings)?);
+    let papers = Arc::new(credentials::open(dir, settings)?);
     let node = open(dir, settings, &papers, timing).await?;
     let signer = match signing_key::open(dir) {
         Ok(signer) => signer,
@@ -221,10 +222,10 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
             return Err(error.into());
         }
     };
-    rest::sweep(dir);
+    stor_rest::sweep(dir);
     let listening = {
         let _theirs = threads.enter();
-        rest::local(dir)
+        stor_rest::local(dir)
     };
     let local = match listening {
         Ok(local) => Some(local),
@@ -250,8 +251,8 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
     let stop = cluster.stopping.clone();
     let handler: Arc<dyn PeerHandler> = Arc::clone(&front) as Arc<dyn PeerHandler>;
     let satellites = Routes::new(session::Measured::new(Arc::clone(&cluster)))
-        .add_service(signers::Service::new(Arc::clone(&cluster)))
-        .add_service(members::Service::new(Arc::clone(&cluster)));
+        .add_service(signing_key_sync::Service::new(Arc::clone(&cluster)))
+        .add_service(enrollment::Service::new(Arc::clone(&cluster)));
     let peer_server = tokio::spawn(async move {
         if let Err(error) = node.serve_with(peers, handler, satellites).await {
             tracing::error!(%error, "peers and satellites are not served any more");
@@ -267,9 +268,9 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
     let working = vec![
         tokio::spawn(session::follow_desired(Arc::clone(&cluster))),
         tokio::spawn(reconcile::run(Arc::clone(&cluster))),
-        tokio::spawn(signers::run(Arc::clone(&cluster))),
-        tokio::spawn(succession::run(Arc::clone(&cluster))),
-        tokio::spawn(level::run(Arc::clone(&cluster))),
+        tokio::spawn(signing_key_sync::run(Arc::clone(&cluster))),
+        tokio::spawn(ca_rotation::run(Arc::clone(&cluster))),
+        tokio::spawn(upgrade::run(Arc::clone(&cluster))),
     ];
     tracing::info!(name = %settings.name, api = %api_address, peers = %settings.peer_listen, "controller runs");
     Ok(Running {

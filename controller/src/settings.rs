@@ -11,7 +11,7 @@ use stor_raft::PeerInfo;
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::policy::Policy;
+use stor_cluster::policy::Policy;
 
 /// Version of the file this program writes, and the newest it reads.
 const FORMAT: u32 = 1;

@@ -1,7 +1,7 @@
 //! What the daemons of one node say to each other and to the controllers.
 
 use prost::Message as _;
-use stor_controller::session::wire;
+use stor_cluster::session::wire;
 use stor_proto::satellite as proto;
 use stor_replication::range::MAX_VOLUME;
 use stor_satellite::desired::Desired;

@@ -4,7 +4,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stor_api::objects;
-use stor_controller::rest;
+
 
 /// Longest that is said about a body, bytes.
 const MOST_SAID: usize = 4 * 512;
@@ -32,10 +32,10 @@ pub(crate) fn bodies(input: &[u8]) {
 }
 
 fn body<T: DeserializeOwned + Serialize + PartialEq>(input: &[u8]) {
-    match rest::body::<T>(input) {
+    match stor_rest::body::<T>(input) {
         Ok(object) => {
             let again = serde_json::to_vec(&object).ok();
-            let same = again.and_then(|bytes| rest::body::<T>(&bytes).ok());
+            let same = again.and_then(|bytes| stor_rest::body::<T>(&bytes).ok());
             assert!(same == Some(object), "a body does not come back");
         }
         Err(problem) => {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use reqwest::{Method, StatusCode};
 use stor_api::client::{Client, Error, Options};
 use stor_api::objects::{OrphanRemoval, TenantSpec, TokenRole, TokenSpec};
-use stor_controller::catalogue::Action;
-use stor_controller::catalogue::access::{NewApiToken, Role};
+use stor_catalogue::Action;
+use stor_catalogue::api_token::{NewApiToken, Role};
 use stor_pki::AccessToken;
 
 use crate::controllers::{Controller, PATIENCE, cluster, http_client, node, pool, trust, until};
@@ -75,7 +75,7 @@ async fn every_operation_is_for_its_role_and_those_above() {
         nonce: None,
     };
     let tenant = client.create_token(&tenant).await.unwrap().token;
-    let document = serde_json::to_value(stor_controller::rest::openapi()).unwrap();
+    let document = serde_json::to_value(stor_rest::openapi()).unwrap();
     let http = http_client().build().unwrap();
     // A follower: it has to hear of the tokens first, and to tell the leader who asks.
     let url = controllers[1].url();

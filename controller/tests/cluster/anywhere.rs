@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use sqlx::{Connection, SqliteConnection};
-use stor_controller::catalogue::command::*;
-use stor_controller::catalogue::{Action, Catalogue, Command};
+use stor_catalogue::command::*;
+use stor_catalogue::{Action, Catalogue, Command};
 use stor_raft::{install_copy, prepare, replay};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{Change, EjectReason};
@@ -147,7 +147,7 @@ fn action(random: &mut Random, index: u64) -> Action {
         },
         // Somewhere in the midst of everything all controllers have the new version.
         16 if random.below(4) == 0 => Action::RaiseLevel {
-            to: stor_controller::level::NEWEST,
+            to: stor_cluster::upgrade::NEWEST,
         },
         // Seldom: it locks all there is.
         14 if random.below(4) == 0 => Action::BeginHistory(NewHistory {

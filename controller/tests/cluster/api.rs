@@ -10,12 +10,12 @@ use crate::volumes::spec;
 
 #[test]
 fn the_document_is_this() {
-    insta::assert_json_snapshot!("openapi", stor_controller::rest::openapi());
+    insta::assert_json_snapshot!("openapi", stor_rest::openapi());
 }
 
 #[test]
 fn every_operation_has_a_name_of_its_own() {
-    let document = serde_json::to_value(stor_controller::rest::openapi()).unwrap();
+    let document = serde_json::to_value(stor_rest::openapi()).unwrap();
     let mut names: Vec<&str> = document["paths"]
         .as_object()
         .unwrap()

@@ -81,7 +81,7 @@ struct Operation {
 
 /// All operations, and the schemas of their bodies by name.
 fn operations() -> (Vec<Operation>, Value) {
-    let document = serde_json::to_value(stor_controller::rest::openapi()).unwrap();
+    let document = serde_json::to_value(stor_rest::openapi()).unwrap();
     let mut operations = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {

@@ -14,7 +14,7 @@ mod api;
 mod authority;
 mod callers;
 mod controllers;
-#[path = "../../src/catalogue/tests/dump.rs"]
+#[path = "../../catalogue/src/tests/dump.rs"]
 mod dump;
 mod failover;
 mod garbage;

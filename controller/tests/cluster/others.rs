@@ -185,7 +185,7 @@ pub(crate) async fn are_not_there(controllers: &[Controller], alpha: &str, beta:
         token: beta,
     };
 
-    let document = serde_json::to_value(stor_controller::rest::openapi()).unwrap();
+    let document = serde_json::to_value(stor_rest::openapi()).unwrap();
     let mut absent = 0;
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, what) in methods.as_object().unwrap() {

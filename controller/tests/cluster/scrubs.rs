@@ -1,7 +1,7 @@
 //! Scrubs that nobody asked for.
 
-use stor_controller::catalogue::command::{NewVolume, Placement, VolumeWish};
-use stor_controller::catalogue::{Action, Command};
+use stor_catalogue::command::{NewVolume, Placement, VolumeWish};
+use stor_catalogue::{Action, Command};
 use stor_replication::ids::{Lineage, VolumeId};
 use uuid::Uuid;
 

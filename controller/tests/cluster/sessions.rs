@@ -480,7 +480,7 @@ async fn the_owner_has_a_right_that_replicas_take_whoever_leads() {
     let statement = granted(&before, &first, &id, 1).unwrap();
     assert_eq!((statement.node.as_str(), statement.read_only), ("k1", false));
     let life = statement.expires.0 - statement.issued.0;
-    assert_eq!(life, stor_controller::rights::LIFE.as_secs());
+    assert_eq!(life, stor_cluster::security::attach_tokens::LIFE.as_secs());
     assert_eq!(granted(&before, &first, &id, 2), None);
 
     // The answer that gives a new epoch gives the right to it; nobody else gets one.

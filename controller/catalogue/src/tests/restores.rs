@@ -1,0 +1,102 @@
+//! Volumes that begin as a snapshot.
+
+use super::snapshots::{of, with_snapshot};
+use super::*;
+use crate::snapshot;
+
+#[tokio::test]
+async fn a_volume_begins_as_a_snapshot() {
+    let mut c = with_snapshot().await;
+    let id = of(1, 1);
+    let restore = |copies: Vec<Option<ReplicaId>>| {
+        Action::RestoreSnapshot(Restore {
+            new: volume(3),
+            snapshot: id,
+            copies,
+            replaces: Vec::new(),
+        })
+    };
+    assert!(
+        matches!(
+            c.run(restore(vec![Some(ReplicaId(1)), None])).await,
+            Err(Refused::PlacementStale { .. })
+        ),
+        "that copy is on the other node"
+    );
+    let some = restore(vec![Some(ReplicaId(0)), None]);
+    assert_eq!(c.run(some.clone()).await, Ok(Outcome::Created));
+    assert_eq!(c.run(some).await, Ok(Outcome::Unchanged));
+    let sources = snapshot::sources_on(&mut c.conn, "s1").await.unwrap();
+    assert_eq!(
+        (sources.len(), sources[0].snapshot, sources[0].replica),
+        (1, id, ReplicaId(0))
+    );
+    assert!(snapshot::sources_on(&mut c.conn, "s2").await.unwrap().is_empty());
+    let remove = Action::DeleteSnapshot {
+        snapshot: id,
+        expect: None,
+    };
+    assert!(matches!(c.run(remove.clone()).await, Err(Refused::InUse { .. })));
+    // The one that gets everything from the first is not waited for.
+    c.run(observed("s1", 3, 0)).await.unwrap();
+    let made = c.volume("v3").await;
+    assert_eq!(made.phase, VolumePhase::Available);
+    assert_eq!(made.row.in_sync().collect::<Vec<_>>(), [ReplicaId(0)]);
+    assert_eq!(
+        c.run(remove).await,
+        Ok(Outcome::Changed),
+        "it shares blocks and needs no snapshot"
+    );
+}
+
+/// Where its rules want none of the copies, it begins at one all the same.
+#[tokio::test]
+async fn a_volume_of_a_snapshot_leaves_the_copy_it_began_as() {
+    let mut c = with_snapshot().await;
+    let restore = Action::RestoreSnapshot(Restore {
+        new: volume(3),
+        snapshot: of(1, 1),
+        copies: vec![None, Some(ReplicaId(1))],
+        replaces: vec![Some(ReplicaId(1)), None],
+    });
+    assert_eq!(c.run(restore).await, Ok(Outcome::Created));
+    c.run(observed("s2", 3, 1)).await.unwrap();
+    c.run(observed("s1", 3, 0)).await.unwrap();
+    assert_eq!(c.volume("v3").await.row.in_sync().count(), 1);
+    let view = row(c.run(Action::Attach(attach(3, "k1", 0))).await).view;
+    let caught_up = Change::Add {
+        expect: view,
+        member: ReplicaId(0),
+        size: None,
+    };
+    row(c.run(change(3, caught_up, "k1")).await);
+    let made = c.volume("v3").await.row;
+    assert!(made.replicas[&ReplicaId(1)].leaving && !made.replicas[&ReplicaId(0)].leaving);
+}
+
+#[tokio::test]
+async fn a_volume_of_a_snapshot_may_be_larger_and_not_smaller() {
+    let mut c = with_snapshot().await;
+    let restore = |n, size| {
+        Action::RestoreSnapshot(Restore {
+            new: NewVolume {
+                wish: wish(size),
+                ..volume(n)
+            },
+            snapshot: of(1, 1),
+            copies: vec![Some(ReplicaId(0)), Some(ReplicaId(1))],
+            replaces: Vec::new(),
+        })
+    };
+    assert_eq!(c.run(restore(3, 20 * GIB)).await, Ok(Outcome::Created));
+    assert_eq!(c.volume("v3").await.row.size, 20 * GIB);
+    assert_eq!(c.run(restore(3, 20 * GIB)).await, Ok(Outcome::Unchanged));
+    assert!(matches!(
+        c.run(restore(3, 10 * GIB)).await,
+        Err(Refused::Exists { .. })
+    ));
+    assert!(matches!(
+        c.run(restore(4, GIB)).await,
+        Err(Refused::PlacementStale { .. })
+    ));
+}

@@ -1,0 +1,183 @@
+//! The open sessions, and how they learn that what their node should hold may have changed.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use stor_proto::satellite::{Changed, FindChanges, FromController, from_controller};
+
+use super::Outgoing;
+use super::limits::News;
+use stor_catalogue::load;
+use crate::cluster::{Cluster, Trouble};
+use crate::observed::HEARTBEAT;
+
+/// The open sessions of this controller.
+#[derive(Debug, Default)]
+pub struct Sessions {
+    open: Mutex<BTreeMap<String, Open>>,
+    asked: Mutex<Asked>,
+    /// What nodes say of themselves and is written.
+    pub(super) news: News,
+}
+
+/// Looks into snapshots that were asked for, and who waits for them.
+#[derive(Debug, Default)]
+struct Asked {
+    next: u64,
+    waiting: BTreeMap<u64, (String, oneshot::Sender<Changed>)>,
+}
+
+/// A node takes three seconds, and may be busy.
+const LOOK: Duration = Duration::from_secs(20);
+/// Looks that are waited for at once.
+const MOST_LOOKS: usize = 64;
+
+#[derive(Debug)]
+struct Open {
+    /// Entry of the log that last touched what the node should hold.
+    desired: watch::Sender<u64>,
+    replaced: CancellationToken,
+    out: Outgoing,
+}
+
+impl Sessions {
+    pub(super) fn begin(&self, node: &str, out: &Outgoing) -> (watch::Receiver<u64>, CancellationToken) {
+        let (sender, receiver) = watch::channel(0);
+        let replaced = CancellationToken::new();
+        let open = Open {
+            desired: sender,
+            replaced: replaced.clone(),
+            out: out.clone(),
+        };
+        if let Some(old) = self.lock().insert(node.to_owned(), open) {
+            old.replaced.cancel();
+        }
+        (receiver, replaced)
+    }
+
+    /// Ends the registration, unless a newer session has taken the place.
+    pub(super) fn end(&self, node: &str, mine: &CancellationToken) {
+        if !mine.is_cancelled() {
+            self.lock().remove(node);
+        }
+    }
+
+    /// Tells sessions that their node's desired state may have changed.
+    pub fn touch(&self, touched: &[(String, u64)]) {
+        let open = self.lock();
+        for (node, index) in touched {
+            if let Some(open) = open.get(node) {
+                open.desired.send_if_modified(|at| {
+                    let newer = *index > *at;
+                    *at = (*at).max(*index);
+                    newer
+                });
+            }
+        }
+    }
+
+    /// Ends the session of a deleted node.
+    pub fn close(&self, node: &str) {
+        if let Some(open) = self.lock().remove(node) {
+            open.replaced.cancel();
+        }
+    }
+
+    /// Whether a node is connected.
+    pub fn is_open(&self, node: &str) -> bool {
+        self.lock().contains_key(node)
+    }
+
+    /// Tells a node's satellite something that is no state. Whether it could be handed over.
+    pub fn tell(&self, node: &str, kind: from_controller::Kind) -> bool {
+        let message = FromController { kind: Some(kind) };
+        let open = self.lock();
+        open.get(node)
+            .is_some_and(|open| open.out.try_send(Ok(message)).is_ok())
+    }
+
+    /// Has a node look into copies of snapshots. The error is for people. Cancel-safe.
+    pub async fn find_changes(&self, node: &str, mut ask: FindChanges) -> Result<Changed, String> {
+        let (tell, told) = oneshot::channel();
+        {
+            let mut asked = self.asked();
+            asked.waiting.retain(|_, (_, waits)| !waits.is_closed());
+            if asked.waiting.len() >= MOST_LOOKS {
+                return Err("too many are looked into at once; ask again".to_owned());
+            }
+            ask.id = asked.next;
+            asked.next += 1;
+            asked.waiting.insert(ask.id, (node.to_owned(), tell));
+        }
+        if !self.tell(node, from_controller::Kind::FindChanges(ask)) {
+            return Err(format!("node {node} is not connected"));
+        }
+        match tokio::time::timeout(LOOK, told).await {
+            Ok(Ok(changed)) if changed.error.is_empty() => Ok(changed),
+            Ok(Ok(changed)) => Err(changed.error),
+            Ok(Err(_)) | Err(_) => Err(format!("node {node} does not answer")),
+        }
+    }
+
+    /// What a node found.
+    pub(super) fn changed(&self, node: &str, changed: Changed) {
+        let mut asked = self.asked();
+        if asked.waiting.get(&changed.id).is_some_and(|(of, _)| of == node)
+            && let Some((_, waits)) = asked.waiting.remove(&changed.id)
+        {
+            // Nobody may wait any more.
+            drop(waits.send(changed));
+        }
+    }
+
+    fn asked(&self) -> std::sync::MutexGuard<'_, Asked> {
+        self.asked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Number of open sessions.
+    pub fn count(&self) -> usize {
+        self.lock().len()
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Open>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Tells sessions of every change of what their nodes should hold, until the Raft node ends. Many entries
+/// applied together are one look.
+pub async fn follow_desired(cluster: Arc<Cluster>) {
+    let mut applied = cluster.raft.applied();
+    let mut seen = 0;
+    loop {
+        let now_at = *applied.borrow_and_update();
+        match touched_since(&cluster, seen).await {
+            Ok(touched) => {
+                cluster.sessions.touch(&touched);
+                seen = touched
+                    .iter()
+                    .map(|(_, index)| *index)
+                    .max()
+                    .unwrap_or(seen)
+                    .max(seen);
+            }
+            Err(error) => {
+                tracing::error!(error = %error, applied = now_at, "reading what changed for satellites failed");
+                tokio::time::sleep(HEARTBEAT).await;
+                continue;
+            }
+        }
+        if applied.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn touched_since(cluster: &Cluster, seen: u64) -> Result<Vec<(String, u64)>, Trouble> {
+    let mut look = cluster.look_local().await?;
+    Ok(load::desired_since(look.rows(), seen).await?)
+}

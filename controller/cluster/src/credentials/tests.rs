@@ -1,0 +1,87 @@
+use super::*;
+
+fn made() -> (tempfile::TempDir, Settings) {
+    let dir = tempfile::tempdir().unwrap();
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
+    let wanted = stor_controller::settings::Wanted {
+        name: "c1".into(),
+        peer_listen: address,
+        api_listen: address,
+        peer_address: None,
+        api_address: None,
+    };
+    let settings = Settings::begin(dir.path(), wanted).unwrap();
+    make(dir.path()).unwrap();
+    (dir, settings)
+}
+
+/// A directory that was copied has files of today.
+#[test]
+fn a_certificate_is_as_old_as_it_says_and_not_as_its_file() {
+    let (dir, settings) = made();
+    let papers = open(dir.path(), &settings).unwrap();
+    let (authority, known) = (papers.authority(), papers.trust.credentials());
+    let then = std::time::SystemTime::now() - Duration::from_hours(24 * 200);
+    let who = Identity::controller("c1");
+    let old = authority.issue_at(then, &who, &known.public_key().unwrap(), &[]);
+    let old = stor_pki::certificate_pem(&old.unwrap());
+    let path = dir.path().join(IDENTITY);
+    let text = std::fs::read_to_string(&path).unwrap();
+    let shown = stor_pki::certificate_pem(known.certificate());
+    std::fs::write(&path, text.replacen(&shown, &old, 1)).unwrap();
+
+    let papers = open(dir.path(), &settings).unwrap();
+    let shown = stor_pki::certificate_pem(papers.trust.credentials().certificate());
+    assert_ne!(shown, old, "it would expire before it is renewed");
+}
+
+/// It began when its clock was behind, and the clock is right now.
+#[test]
+fn who_is_cut_off_with_an_expired_certificate_makes_another() {
+    let (dir, settings) = made();
+    let papers = open(dir.path(), &settings).unwrap();
+    let known = papers.trust.credentials();
+    papers.renew().unwrap();
+    assert_eq!(papers.trust.credentials().certificate(), known.certificate());
+
+    let then = std::time::SystemTime::now() - Duration::from_hours(24 * 400);
+    let (who, key) = (Identity::controller("c1"), known.public_key().unwrap());
+    let old = papers.authority().issue_at(then, &who, &key, &[]).unwrap();
+    let path = dir.path().join(IDENTITY);
+    let text = std::fs::read_to_string(&path).unwrap();
+    let [shown, old] = [known.certificate(), &old].map(|one| stor_pki::certificate_pem(one));
+    std::fs::write(&path, text.replacen(&shown, &old, 1)).unwrap();
+    let expired = Credentials::load(&path).unwrap().unwrap();
+    papers.trust.replace(expired).unwrap();
+    papers.renew().unwrap();
+    for now in [
+        papers.trust.credentials(),
+        Credentials::load(&path).unwrap().unwrap(),
+    ] {
+        assert!(!now.is_due());
+    }
+}
+
+#[test]
+fn one_that_was_killed_between_its_new_certificate_and_the_key_goes_on_with_both() {
+    let (dir, settings) = made();
+    let papers = open(dir.path(), &settings).unwrap();
+    let (old, new) = (papers.authority(), Authority::generate().unwrap());
+    let believed = Believed {
+        authorities: vec![new.certificate().clone(), old.certificate().clone()],
+        bridge: Some(new.bridge(&old).unwrap()),
+        ..Believed::default()
+    };
+    papers.keep_successor(&new).unwrap();
+    papers.follow(believed.clone(), None).unwrap();
+    // Back to before the last step.
+    std::fs::write(dir.path().join(AUTHORITY), old.to_pem()).unwrap();
+    std::fs::write(dir.path().join(NEXT), new.to_pem()).unwrap();
+
+    let issuing = open(dir.path(), &settings).unwrap().issuing();
+    assert_eq!(
+        (issuing.authority.pin(), &*issuing.believed),
+        (new.pin(), &believed)
+    );
+    assert!(!dir.path().join(NEXT).exists());
+}

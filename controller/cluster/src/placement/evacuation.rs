@@ -1,0 +1,266 @@
+//! Nodes that are emptied: drained, declared lost, or away for so long that they are taken for lost. Each of their
+//! replicas gets another one in its place; when that is in sync, the catalogue itself lets the old one go.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use stor_replication::ids::ReplicaId;
+use stor_replication::volume_row::{MAX_REPLICAS, Member, MemberState};
+
+use stor_catalogue::Action;
+use stor_catalogue::command::{ClassWish, Leaving, NodeKind};
+use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
+use crate::observed::Observations;
+use crate::placement::{self, Asked};
+use crate::policy::Policy;
+
+/// Replicas that are replaced at the same time: each is a full copy.
+const AT_ONCE: usize = 16;
+
+/// A node that is to hold nothing.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Empty {
+    /// Its name.
+    pub node: String,
+    /// It is gone: what it has can't be waited for.
+    pub lost: bool,
+}
+
+/// Which nodes are to be emptied now.
+pub fn nodes(
+    rows: &[Node],
+    seen: &Observations,
+    policy: Policy,
+    settled: bool,
+    now: jiff::Timestamp,
+) -> Vec<Empty> {
+    let storage = || rows.iter().filter(|node| node.kind == NodeKind::Storage);
+    // One that was given up says nothing of the network.
+    let counted = || storage().filter(|node| node.leaving != Some(Leaving::Lost));
+    let away = counted().filter(|node| !seen.online(&node.name)).count();
+    let automatic = settled && policy.may_replace(away, counted().count());
+    let one = |node: &Node| {
+        let overdue = automatic && !seen.online(&node.name) && is_overdue(node, policy, now);
+        let lost = match node.leaving {
+            Some(Leaving::Lost) => true,
+            Some(Leaving::Drain) => overdue,
+            None if overdue => true,
+            None => return None,
+        };
+        let node = node.name.clone();
+        Some(Empty { node, lost })
+    };
+    storage().filter_map(one).collect()
+}
+
+/// Away for longer than the policy allows.
+fn is_overdue(node: &Node, policy: Policy, now: jiff::Timestamp) -> bool {
+    let since = node.offline_since.as_ref().and_then(|at| at.parse().ok());
+    let (Some(since), Some(limit)) = (since, policy.replace_after) else {
+        return false;
+    };
+    let away = now.duration_since(since);
+    Duration::try_from(away).is_ok_and(|away| away >= limit)
+}
+
+/// One replica of a node that is emptied, and what becomes of it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Step {
+    /// The volume.
+    pub volume: String,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Where it is.
+    pub node: String,
+    /// What is done about it, or why nothing can be.
+    pub fate: Fate,
+}
+
+/// See [`Step`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Fate {
+    /// It is to be replaced: where, by which command.
+    Replace(Box<Action>, String, String),
+    /// It is being replaced, by the replica on this node.
+    UnderWay(String),
+    /// Its engine lets it go.
+    Leaving,
+    /// Another one has taken its place, and it stays as long as a third one is behind.
+    Kept(String),
+    /// It was to take the place of another one, and has nothing yet: that one is replaced elsewhere.
+    GiveUp(Box<Action>),
+    /// Nothing can be done.
+    Stuck(String),
+}
+
+/// What becomes of every replica on `empty` nodes. `volumes`: those with a replica there.
+pub fn steps(
+    empty: &[Empty],
+    volumes: &[Volume],
+    classes: &BTreeMap<String, ClassWish>,
+    mut nodes: Vec<placement::Node>,
+) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for node in &mut nodes {
+        if empty.iter().any(|empty| empty.node == node.name) {
+            node.barred
+                .get_or_insert_with(|| "the node is away for too long".to_owned());
+        }
+    }
+    for volume in volumes {
+        // The next one is placed as if those before were there.
+        let mut planned = volume.clone();
+        for (replica, member) in &volume.row.replicas {
+            let Some(of) = empty.iter().find(|empty| empty.node == member.node) else {
+                continue;
+            };
+            let fate = fate(&planned, *replica, of, empty, classes, &mut nodes);
+            if let Fate::Replace(action, ..) = &fate
+                && let Action::PlaceReplica { placement, .. } = &**action
+            {
+                placement::stand_in(&mut planned, placement, Some(*replica));
+            }
+            steps.push(Step {
+                volume: volume.name.clone(),
+                replica: *replica,
+                node: member.node.clone(),
+                fate,
+            });
+        }
+    }
+    steps
+}
+
+fn fate(
+    volume: &Volume,
+    replica: ReplicaId,
+    of: &Empty,
+    empty: &[Empty],
+    classes: &BTreeMap<String, ClassWish>,
+    nodes: &mut [placement::Node],
+) -> Fate {
+    let node_of = |id: &ReplicaId| {
+        volume
+            .row
+            .replicas
+            .get(id)
+            .map_or("?", |member| member.node.as_str())
+    };
+    let is = |id: &ReplicaId, what: fn(&Member) -> bool| volume.row.replicas.get(id).is_some_and(what);
+    if is(&replica, |member| member.leaving) {
+        return Fate::Leaving;
+    }
+    let successor = volume
+        .places
+        .iter()
+        .find(|(_, place)| place.replaces == Some(replica));
+    if let Some((id, _)) = successor {
+        let node = node_of(id);
+        return if is(id, |member| member.state == MemberState::InSync) {
+            Fate::Kept(format!(
+                "the one on {node} has taken its place, and it stays until all others are in sync"
+            ))
+        } else {
+            Fate::UnderWay(format!(
+                "the replica on {node} takes its place when it is in sync"
+            ))
+        };
+    }
+    let unmade = volume
+        .places
+        .get(&replica)
+        .is_some_and(|place| place.phase == ReplicaPhase::Creating);
+    let awaited = unmade && is(&replica, |member| member.state == MemberState::InSync);
+    if of.lost && awaited && volume.phase == VolumePhase::Creating && !volume.goes_back && !volume.doubt {
+        return Fate::Stuck(
+            "the volume waits for this replica to be made, and was never used: delete it and create it anew"
+                .into(),
+        );
+    }
+    if volume.phase != VolumePhase::Available || volume.doubt {
+        return Fate::Stuck("the volume is being made, deleted, or locked".into());
+    }
+    let class = volume.wish.class.as_ref().and_then(|class| classes.get(class));
+    // The other one is replaced as soon as this one is not in its way any more, where there is a place for that.
+    let replaces = volume.places.get(&replica).and_then(|place| place.replaces);
+    let emptied = |id: &ReplicaId| empty.iter().any(|empty| empty.node == node_of(id));
+    if replaces.as_ref().is_some_and(emptied) && is(&replica, Member::is_new) {
+        let mut without = volume.clone();
+        without.row.replicas.remove(&replica);
+        without.places.remove(&replica);
+        let asked = Asked {
+            replaces,
+            ..Asked::default()
+        };
+        if placement::further(&without, class, &asked, nodes).is_ok() {
+            let volume = volume.row.volume;
+            return Fate::GiveUp(Box::new(Action::LeaveReplica { volume, replica }));
+        }
+    }
+    let gone: BTreeSet<&str> = empty.iter().filter(|e| e.lost).map(|e| e.node.as_str()).collect();
+    let source = volume
+        .row
+        .replicas
+        .values()
+        .any(|member| member.state == MemberState::InSync && !gone.contains(member.node.as_str()));
+    if of.lost && !source {
+        return Fate::Stuck("no other replica has all writes".into());
+    }
+    if !of.lost
+        && let Some(differ) = volume.differing()
+        && is(&replica, |member| member.state == MemberState::InSync)
+    {
+        return Fate::Stuck(format!("its copies {differ}"));
+    }
+    if volume.row.replicas.len() >= MAX_REPLICAS {
+        return Fate::Stuck(format!(
+            "it would be one replica more than {MAX_REPLICAS} until that is in sync"
+        ));
+    }
+    let asked = Asked {
+        replaces: Some(replica),
+        ..Asked::default()
+    };
+    match placement::further(volume, class, &asked, nodes) {
+        Err(refusal) => {
+            let each: Vec<String> = refusal
+                .verdicts
+                .iter()
+                .map(|verdict| format!("{}: {}", verdict.node, verdict.reason))
+                .collect();
+            Fate::Stuck(each.join("; "))
+        }
+        Ok(placement) => {
+            let Some(placement) = placement::placed(placement) else {
+                return Fate::Stuck("no place".into());
+            };
+            let size = volume.row.size.max(volume.grow_to.unwrap_or(0));
+            placement::take(nodes, &placement.node, &placement.pool, size);
+            let (node, pool) = (placement.node.clone(), placement.pool.clone());
+            let action = Action::PlaceReplica {
+                volume: volume.row.volume,
+                placement,
+                replaces: Some(replica),
+            };
+            Fate::Replace(Box::new(action), node, pool)
+        }
+    }
+}
+
+/// The commands for some of the steps: never more than [`AT_ONCE`] copies at a time.
+pub fn actions(steps: Vec<Step>) -> Vec<Action> {
+    let under_way = steps
+        .iter()
+        .filter(|step| matches!(step.fate, Fate::UnderWay(_)))
+        .count();
+    let mut left = AT_ONCE.saturating_sub(under_way);
+    let due = |step: Step| match step.fate {
+        Fate::GiveUp(action) => Some(*action),
+        Fate::Replace(action, ..) if left > 0 => {
+            left -= 1;
+            Some(*action)
+        }
+        Fate::Replace(..) | Fate::UnderWay(_) | Fate::Leaving | Fate::Kept(_) | Fate::Stuck(_) => None,
+    };
+    steps.into_iter().filter_map(due).collect()
+}

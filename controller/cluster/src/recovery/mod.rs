@@ -1,0 +1,4 @@
+//! TODO
+
+pub mod stale_catalogue;
+pub(crate) mod adopt;

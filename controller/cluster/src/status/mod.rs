@@ -1,0 +1,23 @@
+//! The API's objects, made from the catalogue's rows and what satellites report. Pure: rows and
+//! observations in, objects out.
+
+mod recovery;
+mod evacuation;
+mod fsck;
+mod health;
+mod node;
+mod scrubs;
+mod snapshot;
+mod summary;
+#[cfg(test)]
+mod tests;
+mod tombstone;
+mod volume;
+
+pub use fsck::{differences, place};
+pub use health::{Facts, status};
+pub use node::{class, disk_version, disks, event, mounts, node, orphans, pool};
+pub use snapshot::snapshot;
+pub use summary::volume_word;
+pub use tombstone::tombstone;
+pub use volume::{replicas, user_attachments, volume, volume_health};

@@ -1,0 +1,145 @@
+//! What there is, in numbers, and what is being worked on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stor_api::objects::{
+    AttachmentState, Node, NodeKind, NodeState, Pool, StatusNodes, StatusPool, Volume, VolumeState,
+};
+use stor_api::size;
+
+use super::scrubs;
+use stor_catalogue::command::Purpose;
+use stor_catalogue::row;
+
+pub(super) fn count_nodes(nodes: &[Node]) -> StatusNodes {
+    let mut counts = StatusNodes::default();
+    for node in nodes {
+        let online = u64::from(node.state == NodeState::Online);
+        match node.kind {
+            NodeKind::Storage => {
+                counts.storage += 1;
+                counts.storage_online += online;
+            }
+            NodeKind::Diskless => {
+                counts.diskless += 1;
+                counts.diskless_online += online;
+            }
+        }
+    }
+    counts
+}
+
+pub(super) fn sum_pools(pools: &[Pool]) -> Vec<StatusPool> {
+    let mut sums: BTreeMap<&str, StatusPool> = BTreeMap::new();
+    // Pools of several nodes, or several of one, may share a file system: its space is there once.
+    let mut counted = BTreeSet::new();
+    for pool in pools {
+        let sum = sums.entry(&pool.name).or_insert_with(|| StatusPool {
+            name: pool.name.clone(),
+            nodes: 0,
+            filesystems: 0,
+            capacity_bytes: 0,
+            free_bytes: 0,
+        });
+        sum.nodes += 1;
+        if !pool.filesystem.is_empty() && !counted.insert((pool.name.as_str(), pool.filesystem.as_str())) {
+            continue;
+        }
+        sum.filesystems += 1;
+        sum.capacity_bytes = sum.capacity_bytes.saturating_add(pool.capacity_bytes);
+        sum.free_bytes = sum.free_bytes.saturating_add(pool.free_bytes);
+    }
+    sums.into_values().collect()
+}
+
+/// A volume's state as JSON has it.
+pub fn volume_word(state: VolumeState) -> &'static str {
+    match state {
+        VolumeState::Creating => "creating",
+        VolumeState::Healthy => "healthy",
+        VolumeState::Degraded => "degraded",
+        VolumeState::Unknown => "unknown",
+        VolumeState::Suspended => "suspended",
+        VolumeState::Failed => "failed",
+        VolumeState::CatalogueBehind => "catalogue-behind",
+        VolumeState::Deleting => "deleting",
+    }
+}
+
+pub(super) fn count_volumes(volumes: &[Volume]) -> BTreeMap<String, u64> {
+    let mut counts = BTreeMap::new();
+    for volume in volumes {
+        let word = volume_word(volume.state);
+        *counts.entry(word.to_owned()).or_insert(0) += 1;
+    }
+    counts
+}
+
+/// What an attach or a detach that is under way waits for.
+fn attaching(row: &row::Volume, volume: &Volume) -> Option<String> {
+    let attachment = volume.attachments.first()?;
+    let detaching = row.attachment.as_ref().is_some_and(|is| is.detaching);
+    let what = match attachment.state {
+        _ if detaching => "being detached from",
+        AttachmentState::Detaching => "being detached from",
+        AttachmentState::Attaching => "being attached on",
+        AttachmentState::Attached
+        | AttachmentState::Suspended
+        | AttachmentState::Failed
+        | AttachmentState::Unknown => return None,
+    };
+    let why = if attachment.reason.is_empty() {
+        String::new()
+    } else {
+        format!(": {}", attachment.reason)
+    };
+    Some(format!("volume {}: {what} {}{why}", row.name, attachment.node))
+}
+
+fn because(volume: &Volume) -> String {
+    if volume.reason.is_empty() {
+        String::new()
+    } else {
+        format!(", {}", volume.reason)
+    }
+}
+
+pub(super) fn work(rows: &[row::Volume], volumes: &[Volume]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (row, volume) in rows.iter().zip(volumes) {
+        let scrubbed = scrubs::work(volume);
+        let healing = row
+            .attachment
+            .as_ref()
+            .is_some_and(|a| a.purpose == Purpose::Healing);
+        let healing = healing && scrubbed.is_none();
+        lines.extend(scrubbed);
+        if let (true, Some(node)) = (healing, &row.row.owner) {
+            lines.push(format!(
+                "volume {}: node {node} brings its replicas up to date",
+                row.name
+            ));
+        }
+        for replica in &volume.replicas {
+            if let (Some(percent), Some(left)) = (replica.resync_percent, replica.resync_left_bytes) {
+                lines.push(format!(
+                    "volume {}: replica on {} {percent:.1} % in sync, {} left",
+                    row.name,
+                    replica.node,
+                    size::format(left)
+                ));
+            }
+        }
+        lines.extend(attaching(row, volume));
+        match volume.state {
+            VolumeState::Creating => {
+                lines.push(format!("volume {}: being created{}", row.name, because(volume)));
+            }
+            VolumeState::Deleting if !row.retired => {
+                lines.push(format!("volume {}: being deleted{}", row.name, because(volume)));
+            }
+            _ => {}
+        }
+    }
+    lines
+}

@@ -1,0 +1,4 @@
+//! TODO
+
+pub(super) mod token_cache;
+pub(super) mod authorize;
