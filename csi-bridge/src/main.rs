@@ -25,7 +25,7 @@ use anyhow::Context as _;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use stor_api::client::{Client, Options};
 use stor_api::name;
-use tracing_subscriber::EnvFilter;
+use stor_host::logging;
 
 /// Enough for calls that mostly wait.
 const WORKERS: usize = 2;
@@ -175,17 +175,7 @@ fn client(args: &ControllerArgs) -> anyhow::Result<Client> {
 }
 
 fn run(command: Command) -> anyhow::Result<()> {
-    let filter = match std::env::var("STOR_LOG") {
-        Ok(text) => {
-            EnvFilter::try_new(&text).with_context(|| format!("STOR_LOG={text:?} is no log filter"))?
-        }
-        Err(_) => EnvFilter::new("info,rustls=error"),
-    };
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        .init();
+    logging::init(logging::DEFAULT_FILTER)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)
         .enable_all()

@@ -16,6 +16,7 @@ mod bytes;
 mod daemons;
 mod engine;
 mod kernel;
+mod mountinfo;
 mod nbd;
 mod replica;
 #[cfg(feature = "daemons")]
@@ -73,6 +74,7 @@ pub const ENTRIES: &[Entry] = &[
     entry("nbd-handshake", nbd::handshake, 64, 64 << 10),
     entry("nbd-requests", nbd::requests, 64, 4 << 10),
     entry("fuse", kernel::requests, 64, 64 << 10),
+    entry("mountinfo", mountinfo::table, 16, 4 << 10),
     #[cfg(feature = "daemons")]
     entry("sizes-and-names", text::sizes_and_names, 256, 4 << 10),
     #[cfg(feature = "daemons")]
@@ -104,7 +106,7 @@ mod tests {
             let place = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("libfuzzer");
             let target = std::fs::read_to_string(place.join(&path)).unwrap();
             assert!(
-                target.contains(&format!("crate::run(\"{}\"", entry.name)),
+                target.contains(&format!("stor_fuzz::run(\"{}\"", entry.name)),
                 "{path} runs another entry"
             );
         }

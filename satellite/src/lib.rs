@@ -14,10 +14,10 @@ mod mutations;
 mod payload;
 pub mod peer_tls;
 pub mod pool;
-pub mod quiet;
 pub mod replica_server;
 pub mod snapshot;
 pub mod state_dir;
+pub mod state_file;
 
 // Deliberate defects are for tests: nothing that serves data may be built with them.
 const _: () = assert!(

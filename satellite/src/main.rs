@@ -7,13 +7,13 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use stor_host::logging;
 use stor_replication::ids::VolumeId;
 use stor_satellite::agent::{self, Ending, Options};
 use stor_satellite::attach::transports;
 use stor_satellite::pool::disk::lsblk::Looks;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
-use tracing_subscriber::EnvFilter;
 use uuid::Uuid;
 
 /// Enough for the control path; I/O has threads and processes of its own.
@@ -191,7 +191,7 @@ fn run_engine(engine: &Engine) -> anyhow::Result<()> {
     // First of all: as long as there is one thread, nobody else can own the descriptor.
     let fuse = engine.fuse_fd.map(stor_device::process::inherited).transpose();
     let fuse = fuse.context("cannot take the FUSE connection over")?;
-    log_to_stderr()?;
+    logging::init(logging::DEFAULT_FILTER)?;
     raise_file_limit();
     // Started as /proc/self/exe, it would be "exe" in every list of processes.
     rustix::thread::set_name(c"stor-engine").context("cannot name the process")?;
@@ -213,7 +213,7 @@ fn enter(group: &Path) -> std::io::Result<()> {
 }
 
 fn run_agent(run: Run) -> anyhow::Result<()> {
-    log_to_stderr()?;
+    logging::init(logging::DEFAULT_FILTER)?;
     raise_file_limit();
     if let Some(group) = &run.control_group {
         enter(group).with_context(|| {
@@ -258,23 +258,6 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
     // A thread may hang in the kernel on a sick disk: nothing waits for it.
     runtime.shutdown_background();
     done
-}
-
-fn log_to_stderr() -> anyhow::Result<()> {
-    let filter = match std::env::var("STOR_LOG") {
-        Ok(text) => {
-            EnvFilter::try_new(&text).with_context(|| format!("STOR_LOG={text:?} is no log filter"))?
-        }
-        // rustls warns of each message it did not expect, and anybody who reaches a port can send those.
-        Err(_) => EnvFilter::new("info,rustls=error"),
-    };
-    let terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(terminal)
-        .init();
-    Ok(())
 }
 
 /// Every replica has two files and every engine a few connections; the usual 1024 is soon used up.

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
+use stor_host::atomic_file::{Draft, OWNER_ONLY};
 
 use crate::error::{Exit, Failure};
 
@@ -144,17 +145,10 @@ impl Place {
 
     /// Replaces a file, whole or not at all.
     pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-        let mut name = path.file_name().unwrap_or_default().to_owned();
-        name.push(".new");
-        let new = path.with_file_name(name);
         // It may be a secret: nobody else opens it before it has its mode.
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        let written = options.open(&new).and_then(|mut file| {
-            file.set_permissions(fs::Permissions::from_mode(mode))?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&new, path)
+        let written = Draft::create(path, OWNER_ONLY).and_then(|draft| {
+            draft.file().set_permissions(fs::Permissions::from_mode(mode))?;
+            draft.write(text.as_bytes())?.commit()
         });
         written.map_err(|e| cannot("write", path, &e))
     }

@@ -8,7 +8,8 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use super::process;
+use stor_host::mountinfo;
+use stor_host::process::{self, CommandLine};
 
 /// An engine whose volume is a block device.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,12 +28,10 @@ pub(crate) struct Engine {
 pub(crate) fn with_device(dir: &Path) -> Vec<Engine> {
     let devices = devices(Path::new("/sys/block"));
     let find = |pid: i32| {
-        let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        let line = CommandLine::of(pid)?;
         let (volume, node) = volume_and_node(&line, dir)?;
         let by_volume = devices.iter().find(|(_, of)| is_of(of, &volume));
-        let name = by_volume
-            .map(|(name, _)| name.clone())
-            .or_else(|| ublk_of(Path::new(&format!("/proc/{pid}/fd"))))?;
+        let name = by_volume.map(|(name, _)| name.clone()).or_else(|| ublk_of(pid))?;
         Some(Engine {
             pid,
             volume,
@@ -41,33 +40,23 @@ pub(crate) fn with_device(dir: &Path) -> Vec<Engine> {
             users: users(&name),
         })
     };
-    process::all(dir).into_iter().filter_map(find).collect()
+    super::process::all(dir).into_iter().filter_map(find).collect()
 }
 
 /// From the command line of an engine.
-fn volume_and_node(line: &[u8], dir: &Path) -> Option<(String, String)> {
-    let words: Vec<&std::ffi::OsStr> = line
-        .split(|byte| *byte == 0)
-        .map(std::ffi::OsStr::from_bytes)
-        .collect();
-    if words.get(1)?.to_str() != Some("engine") {
+fn volume_and_node(line: &CommandLine, dir: &Path) -> Option<(String, String)> {
+    if !line.has_subcommand("engine") {
         return None;
     }
-    let after = |name: &str| {
-        let place = words.iter().position(|word| word.to_str() == Some(name))?;
-        words.get(place + 1).copied()
-    };
-    let volume = after("--volume")?.to_str()?.to_owned();
-    let below = Path::new(after("--control")?).strip_prefix(dir).ok()?;
+    let volume = line.value_of("--volume")?.to_str()?.to_owned();
+    let below = Path::new(line.value_of("--control")?).strip_prefix(dir).ok()?;
     let node = below.components().next()?.as_os_str().to_str()?.to_owned();
     Some((volume, node))
 }
 
 /// The ublk device that a process serves, told by its open files.
-fn ublk_of(open: &Path) -> Option<String> {
-    let entries = fs::read_dir(open).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| fs::read_link(entry.path()).ok())
+fn ublk_of(pid: i32) -> Option<String> {
+    process::open_files(pid)
         .find_map(|file| Some(format!("ublkb{}", file.to_str()?.strip_prefix("/dev/ublkc")?)))
 }
 
@@ -104,8 +93,8 @@ fn is_of(of: &Path, volume: &str) -> bool {
 /// What is mounted from a device, stacked on it, or has it open, as far as it can be seen.
 fn users(name: &str) -> Vec<String> {
     let number = fs::read_to_string(format!("/sys/block/{name}/dev")).unwrap_or_default();
-    let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let mut users = mounts(&mountinfo, number.trim());
+    let table = mountinfo::read().unwrap_or_default();
+    let mut users = mounts(&table, number.trim());
     let holders = fs::read_dir(format!("/sys/block/{name}/holders"));
     users.extend(holders.into_iter().flatten().flatten().filter_map(|holder| {
         let name = holder.file_name().into_string().ok()?;
@@ -118,29 +107,24 @@ fn users(name: &str) -> Vec<String> {
 }
 
 /// `number`: major and minor, as in the kernel's list.
-fn mounts(mountinfo: &str, number: &str) -> Vec<String> {
-    let place = |line: &str| {
-        let mut fields = line.split(' ').skip(2);
-        (fields.next()? == number).then_some(())?;
-        Some(format!("mounted on {}", fields.nth(1)?))
-    };
-    mountinfo.lines().filter_map(place).collect()
+fn mounts(table: &[u8], number: &str) -> Vec<String> {
+    mountinfo::parse(table)
+        .filter(|mount| mount.device_number() == number)
+        .map(|mount| format!("mounted on {}", mount.mount_point))
+        .collect()
 }
 
 /// Processes that have the device open.
 fn openers(device: &Path) -> Vec<String> {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let one = |process: fs::DirEntry| {
-        let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-        let files = fs::read_dir(process.path().join("fd")).ok()?;
-        files
-            .flatten()
-            .any(|file| fs::read_link(file.path()).is_ok_and(|target| target == device))
-            .then_some(())?;
-        let name = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-        Some(format!("open in {} (process {pid})", name.trim()))
-    };
-    processes.filter_map(one).collect()
+    process::pids()
+        .filter(|pid| process::has_open(*pid, device))
+        .map(|pid| {
+            format!(
+                "open in {} (process {pid})",
+                process::name(pid).unwrap_or_default()
+            )
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -153,17 +137,17 @@ mod tests {
     fn an_engine_names_its_volume_and_its_node() {
         let line =
             format!("stor-satellite\0engine\0--volume\0{ID}\0--control\0/d/k1/engines/{ID}/control.sock\0");
-        let found = |dir: &str| volume_and_node(line.as_bytes(), Path::new(dir));
+        let found = |dir: &str| volume_and_node(&CommandLine::parse(line.as_bytes()), Path::new(dir));
         assert_eq!(found("/d"), Some((ID.into(), "k1".into())));
         assert_eq!(found("/other"), None);
         let agent = b"stor-satellite\0run\0--node\0k1\0--state-dir\0/d/k1\0";
-        assert_eq!(volume_and_node(agent, Path::new("/d")), None);
+        assert_eq!(volume_and_node(&CommandLine::parse(agent), Path::new("/d")), None);
     }
 
     #[test]
     fn a_mount_is_told_by_the_number_of_its_device() {
         let info =
-            "30 1 7:3 / /mnt/db rw - ext4 /dev/loop3 rw\n31 1 7:33 / /mnt/x rw - ext4 /dev/loop33 rw\n";
+            b"30 1 7:3 / /mnt/db rw - ext4 /dev/loop3 rw\n31 1 7:33 / /mnt/x rw - ext4 /dev/loop33 rw\n";
         assert_eq!(mounts(info, "7:3"), ["mounted on /mnt/db"]);
         assert!(mounts(info, "7:4").is_empty());
     }

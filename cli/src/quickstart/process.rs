@@ -2,46 +2,33 @@
 //! command line does not name the cluster's directory.
 
 use std::fs;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, Signal, kill_process};
+use stor_host::process::{self, CommandLine};
 
 /// Whether process `pid` is there, not a zombie, and a daemon or engine of the cluster in `dir`: one of our
 /// programs, or the start script that is about to become one, with the directory on its command line.
 pub(crate) fn is_ours(pid: i32, dir: &Path) -> bool {
     // A zombie's command line is empty.
-    let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else {
+    let Some(line) = CommandLine::of(pid) else {
         return false;
     };
-    let words: Vec<PathBuf> = line
-        .split(|byte| *byte == 0)
-        .map(|word| PathBuf::from(std::ffi::OsStr::from_bytes(word)))
-        .collect();
-    let Some((program, words)) = words.split_first() else {
-        return false;
-    };
-    let is_daemon = match program.file_name().and_then(|name| name.to_str()) {
+    let words = || line.arguments().iter().map(Path::new);
+    let is_daemon = match line.program_name().and_then(|name| name.to_str()) {
         Some("stor-controller" | "stor-satellite" | "setsid") => true,
-        Some("sh") => words
-            .first()
+        Some("sh") => words()
+            .next()
             .is_some_and(|script| script.extension().is_some_and(|e| e == "start")),
         _ => false,
     };
-    is_daemon && words.iter().any(|word| word.starts_with(dir))
+    is_daemon && words().any(|word| word.starts_with(dir))
 }
 
 /// Every daemon and engine of the cluster in `dir`.
 pub(crate) fn all(dir: &Path) -> Vec<i32> {
     // Without /proc nothing would have started either.
-    let Ok(entries) = fs::read_dir("/proc") else {
-        return Vec::new();
-    };
-    entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
-        .filter(|pid| is_ours(*pid, dir))
-        .collect()
+    process::pids().filter(|pid| is_ours(*pid, dir)).collect()
 }
 
 /// Sends `signal` to process `pid` when it is one of the cluster in `dir`. `false` when it is not there.
@@ -69,16 +56,8 @@ pub(crate) fn handles(pid: i32, signal: Signal) -> bool {
 pub(crate) fn listener(port: u16) -> Option<String> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
     let socket = PathBuf::from(format!("socket:[{}]", listening(&table, port)?));
-    let entries = fs::read_dir("/proc").ok()?.flatten();
-    let pid = entries
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
-        .find(|pid| {
-            let files = fs::read_dir(format!("/proc/{pid}/fd"));
-            let mut files = files.into_iter().flatten().flatten();
-            files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target == socket))
-        })?;
-    let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
-    Some(described(&line, pid))
+    let pid = process::pids().find(|pid| process::has_open(*pid, &socket))?;
+    Some(described(&CommandLine::of(pid)?, pid))
 }
 
 /// The inode of the socket that listens on `port`, from `/proc/net/tcp`.
@@ -92,18 +71,13 @@ fn listening(table: &str, port: u16) -> Option<&str> {
     })
 }
 
-fn described(line: &str, pid: u32) -> String {
-    let mut words = line.split('\0');
-    let program = words
-        .next()
-        .and_then(|word| word.rsplit('/').next())
-        .unwrap_or("?");
+fn described(line: &CommandLine, pid: i32) -> String {
+    let program = line.program_name().unwrap_or_default().to_string_lossy();
     let mut text = format!("{program} (process {pid})");
     if program.starts_with("stor-")
-        && words.any(|word| matches!(word, "--dir" | "--state-dir"))
-        && let Some(dir) = words.next()
+        && let Some(dir) = line.value_of("--dir").or_else(|| line.value_of("--state-dir"))
     {
-        text = format!("{text} of the cluster with the directory {dir}");
+        text = format!("{text} of the cluster with the directory {}", dir.display());
     }
     text
 }
@@ -128,12 +102,15 @@ mod tests {
             1: 0100007F:0D4D 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 22 1\n";
         assert_eq!(listening(table, 0x0d4d), Some("22"));
         assert_eq!(listening(table, 0x0d4e), None);
-        let line = "/opt/stor-satellite\0run\0--node\0s1\0--state-dir\0/d/s1\0";
+        let line = b"/opt/stor-satellite\0run\0--node\0s1\0--state-dir\0/d/s1\0";
         assert_eq!(
-            described(line, 7),
+            described(&CommandLine::parse(line), 7),
             "stor-satellite (process 7) of the cluster with the directory /d/s1"
         );
-        assert_eq!(described("/usr/bin/nc\0-l\0", 7), "nc (process 7)");
+        assert_eq!(
+            described(&CommandLine::parse(b"/usr/bin/nc\0-l\0"), 7),
+            "nc (process 7)"
+        );
     }
 
     #[test]

@@ -5,6 +5,8 @@
 
 mod attach;
 mod capacity;
+#[cfg(test)]
+mod compatibility_tests;
 mod create;
 mod group_snapshots;
 mod modify;

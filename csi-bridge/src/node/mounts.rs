@@ -1,11 +1,12 @@
 //! What is mounted where.
 
-use std::ffi::{CString, OsString};
+use std::ffi::CString;
 use std::io;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::mount::{MountFlags, UnmountFlags};
+use stor_host::mountinfo;
 use tonic::Status;
 
 /// A mount as the kernel tells it.
@@ -25,15 +26,15 @@ pub(super) struct Mount {
 
 /// What is mounted at a path: the last, which covers the others.
 pub(super) fn at(path: &Path) -> io::Result<Option<Mount>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    let mut from_last = table.rsplit(|byte| *byte == b'\n').filter_map(parse);
+    let table = mountinfo::read()?;
+    let mut from_last = mountinfo::parse(&table).rev().map(Mount::from);
     Ok(from_last.find(|mount| mount.at == path))
 }
 
 /// Where a device is mounted beside these places.
 pub(super) fn elsewhere(device: (u32, u32), known: &[&Path]) -> io::Result<Vec<PathBuf>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    let mounts = table.split(|byte| *byte == b'\n').filter_map(parse);
+    let table = mountinfo::read()?;
+    let mounts = mountinfo::parse(&table).map(Mount::from);
     let found = mounts.filter(|mount| mount.device == device && !known.contains(&mount.at.as_path()));
     Ok(found.map(|mount| mount.at).collect())
 }
@@ -43,47 +44,23 @@ pub(super) fn bound_elsewhere(device: &Path, known: &Path) -> io::Result<Option<
     let device = std::fs::canonicalize(device)?;
     let on = rustix::fs::stat(device.parent().unwrap_or(Path::new("/")))?.st_dev;
     let on = (rustix::fs::major(on), rustix::fs::minor(on));
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    let mut mounts = table.split(|byte| *byte == b'\n').filter_map(parse);
+    let table = mountinfo::read()?;
+    let mut mounts = mountinfo::parse(&table).map(Mount::from);
     let is_it = |mount: &Mount| mount.device == on && mount.root.file_name() == device.file_name();
     let found = mounts.find(|mount| is_it(mount) && mount.at != known && mount.at != device);
     Ok(found.map(|mount| mount.at))
 }
 
-/// A line of `/proc/self/mountinfo`, see proc(5).
-fn parse(line: &[u8]) -> Option<Mount> {
-    let mut fields = line.split(|byte| *byte == b' ');
-    let device = std::str::from_utf8(fields.nth(2)?).ok()?;
-    let (major, minor) = device.split_once(':')?;
-    let root = unescaped(fields.next()?);
-    let at = unescaped(fields.next()?);
-    let is_read_only = |options: &[u8]| options.split(|byte| *byte == b',').any(|option| option == b"ro");
-    let here = fields.next()?;
-    let everywhere = fields.next_back().is_some_and(is_read_only);
-    Some(Mount {
-        device: (major.parse().ok()?, minor.parse().ok()?),
-        root,
-        at,
-        read_only: is_read_only(here) || everywhere,
-        flags: options(&[String::from_utf8_lossy(here).into_owned()]).0,
-    })
-}
-
-/// Blanks and the like are `\040`.
-fn unescaped(text: &[u8]) -> PathBuf {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((first, after)) = rest.split_first() {
-        let code = after.get(..3).filter(|_| *first == b'\\');
-        let code = code.and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
-        out.push(code.unwrap_or(*first));
-        rest = if code.is_some() {
-            after.get(3..).unwrap_or_default()
-        } else {
-            after
-        };
+impl From<mountinfo::Mount<'_>> for Mount {
+    fn from(mount: mountinfo::Mount<'_>) -> Self {
+        Self {
+            device: mount.device,
+            root: mount.root.to_path(),
+            at: mount.mount_point.to_path(),
+            read_only: mount.is_read_only(),
+            flags: options(&[String::from_utf8_lossy(mount.options).into_owned()]).0,
+        }
     }
-    PathBuf::from(OsString::from_vec(out))
 }
 
 /// Options as `mount -o` has them: those of the kernel, and the file system's own.
@@ -202,6 +179,10 @@ pub(super) fn is_absolute(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse(line: &[u8]) -> Option<Mount> {
+        mountinfo::parse(line).next().map(Mount::from)
+    }
 
     #[test]
     fn the_kernels_table_is_understood() {

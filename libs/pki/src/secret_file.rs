@@ -1,10 +1,10 @@
 //! Files that only their owner may read.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
+use stor_host::atomic_file::{self, OWNER_ONLY};
 use thiserror::Error;
 
 /// A secret can't be read or written.
@@ -32,29 +32,7 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>, SecretFileError> {
 
 /// Puts a file (mode 0600) in the place of what was there: after a crash it is the old one or the new one, whole.
 pub fn write(path: &Path, bytes: &[u8]) -> Result<(), SecretFileError> {
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(".new");
-    let draft = path.with_file_name(name);
-    let store = || {
-        match fs::remove_file(&draft) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        // New, so that nobody has it open who could read along.
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&draft)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&draft, path)?;
-        match path.parent() {
-            Some(parent) => File::open(parent)?.sync_all(),
-            None => Ok(()),
-        }
-    };
-    store().map_err(failed("write", path))
+    atomic_file::replace(path, bytes, OWNER_ONLY).map_err(failed("write", path))
 }
 
 #[cfg(test)]

@@ -4,14 +4,14 @@
 //! it by whoever holds it (also after a hand-over to another process), and the mount is dead when its last
 //! copy is closed. The protocol is spoken elsewhere.
 
-use std::ffi::{CString, OsString};
+use std::ffi::CString;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use rustix::mount::{MountFlags, UnmountFlags};
+use stor_host::mountinfo;
 use thiserror::Error;
 
 /// What our mounts are called in `mount` and mountinfo.
@@ -188,39 +188,17 @@ pub fn unmount(at: &Path, how: Unmount) -> Result<(), UnmountError> {
 
 /// Where our mounts are, in the mount namespace of this thread.
 pub fn mounts() -> io::Result<Vec<PathBuf>> {
-    Ok(parse_mounts(&fs::read("/proc/thread-self/mountinfo")?))
+    Ok(parse_mounts(&mountinfo::read_for_thread()?))
 }
 
-/// One line of mountinfo: `36 35 98:0 /root /at options [optional fields] - type source super-options`.
-fn parse_mounts(mountinfo: &[u8]) -> Vec<PathBuf> {
-    let ours = |line: &[u8]| {
-        let mut fields = line.split(|byte| *byte == b' ');
-        let at = fields.nth(4)?;
-        fields.find(|field| *field == b"-")?;
-        let is_ours = fields.next()? == FILE_SYSTEM.as_bytes() && fields.next()? == NAME.as_bytes();
-        is_ours.then(|| unescape(at))
-    };
-    mountinfo.split(|byte| *byte == b'\n').filter_map(ours).collect()
-}
-
-/// Blanks and the like stand in mountinfo as a backslash and three octal digits.
-fn unescape(text: &[u8]) -> PathBuf {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((&first, tail)) = rest.split_first() {
-        let code = tail.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
-        match code.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(byte) if first == b'\\' => {
-                bytes.push(byte);
-                rest = tail.get(3..).unwrap_or_default();
-            }
-            _ => {
-                bytes.push(first);
-                rest = tail;
-            }
-        }
-    }
-    OsString::from_vec(bytes).into()
+/// The mount points of our mounts in a mount table.
+fn parse_mounts(table: &[u8]) -> Vec<PathBuf> {
+    mountinfo::parse(table)
+        .filter(|mount| {
+            mount.filesystem == FILE_SYSTEM.as_bytes() && mount.source.to_path() == Path::new(NAME)
+        })
+        .map(|mount| mount.mount_point.to_path())
+        .collect()
 }
 
 /// Whether a path is one of our mounts.

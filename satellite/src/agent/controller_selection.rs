@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::durable;
+use crate::state_file;
 
 /// Pause after the first round without success. A controller that has just started answers within it.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -172,7 +172,7 @@ impl Keep {
     pub fn write(self) {
         let saved = serde_json::to_vec(&self.controllers)
             .map_err(anyhow::Error::from)
-            .and_then(|text| Ok(durable::replace(&self.file, &text)?));
+            .and_then(|text| Ok(state_file::replace(&self.file, &text)?));
         if let Err(error) = saved {
             tracing::warn!(%error, "the addresses of the controllers could not be kept");
         }

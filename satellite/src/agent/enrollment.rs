@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use stor_host::atomic_file::sync_directory;
 use stor_pki::{
     Believed, Credentials, CredentialsError, GivenError, Identity, JoinError, JoinToken, PrivateKey, Trust,
     TrustError,
@@ -15,9 +16,9 @@ use stor_proto::satellite::Believe;
 use thiserror::Error;
 use tokio::sync::watch;
 
-use super::durable::{self, ReplaceError};
 use super::{Options, controller_selection};
 use crate::state_dir::Paths;
+use crate::state_file::{self, ReplaceError};
 
 /// One attempt to join; then it is said in the log, and tried again.
 const JOIN: Duration = Duration::from_secs(20);
@@ -111,7 +112,7 @@ impl Papers {
             failed: None,
         };
         // The agent may have been killed between the file's new name and this.
-        let synced = self.identity.parent().map_or(Ok(()), durable::sync_directory);
+        let synced = self.identity.parent().map_or(Ok(()), sync_directory);
         kept.tell(synced.map_err(|error| error.to_string()));
         kept
     }
@@ -155,7 +156,7 @@ impl Papers {
         let who = Identity::node(&options.node);
         let credentials = stor_pki::join(&options.controllers, token, &who, &key, &[], limit).await?;
         credentials.store(&self.identity)?;
-        durable::replace(&self.joined, token.id.to_string().as_bytes())?;
+        state_file::replace(&self.joined, token.id.to_string().as_bytes())?;
         // The next token comes with another key: who has a copy of this one is nobody then.
         if let Err(error) = std::fs::remove_file(&self.key) {
             tracing::warn!(path = %self.key.display(), %error, "a key that was used could not be removed");

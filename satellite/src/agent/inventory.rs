@@ -14,10 +14,10 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use thiserror::Error;
 use uuid::Uuid;
 
-use super::durable::{self, ReplaceError, Unreadable};
 use crate::pool::lvm::{Device, Thin};
 use crate::pool::write_cache_id::Cache;
 use crate::pool::{Kind, PoolSpec};
+use crate::state_file::{self, ReplaceError, Unreadable};
 
 /// The newest version this program reads.
 const VERSION: u32 = 1;
@@ -147,7 +147,7 @@ impl Known {
     /// Reads the record; an absent file is an empty record.
     pub fn load(path: &Path) -> Result<Self, KnownError> {
         let path = path.to_owned();
-        let content = match durable::read_record(&path, VERSION) {
+        let content = match state_file::read_record(&path, VERSION) {
             Ok(Some(content)) => content,
             Ok(None) => Content {
                 version: VERSION,
@@ -253,7 +253,7 @@ impl Known {
             path: self.path.clone(),
             source,
         })?;
-        durable::replace(&self.path, &text)?;
+        state_file::replace(&self.path, &text)?;
         self.content = content;
         Ok(())
     }

@@ -6,7 +6,6 @@
 //! can be seen, and the difference is worked off again.
 
 pub mod controller_selection;
-pub mod durable;
 pub mod enrollment;
 pub mod inventory;
 mod local_api;
@@ -34,6 +33,7 @@ use crate::peer_tls::Peers;
 use crate::pool::disk::lsblk::Looks;
 use crate::replica_server::{Server, StartError};
 use crate::state_dir::{Paths, StateDir, StateDirError};
+use crate::state_file;
 use controller_selection::Dialer;
 use enrollment::{MemberError, Papers};
 use inventory::{Known, KnownError};
@@ -116,7 +116,7 @@ pub enum AgentError {
     Session(#[source] io::Error),
     /// An epoch could not be noted.
     #[error(transparent)]
-    Record(#[from] durable::ReplaceError),
+    Record(#[from] state_file::ReplaceError),
 }
 
 /// Runs an agent until `ending` says how it ends.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::durable::{self, ReplaceError, Unreadable};
+use crate::state_file::{self, ReplaceError, Unreadable};
 
 /// The newest version this program reads.
 const VERSION: u32 = 1;
@@ -82,7 +82,7 @@ impl Pin {
     /// Reads the record; an absent file follows whoever comes first.
     pub fn load(path: &Path) -> Result<Self, PinError> {
         let path = path.to_owned();
-        match durable::read_record(&path, VERSION) {
+        match state_file::read_record(&path, VERSION) {
             Ok(followed) => Ok(Self { path, followed }),
             Err(Unreadable::Read(source)) => Err(PinError::Read { path, source }),
             Err(Unreadable::Damaged(source)) => Err(PinError::Damaged { path, source }),
@@ -120,7 +120,7 @@ impl Pin {
             path: self.path.clone(),
             source,
         })?;
-        durable::replace(&self.path, &text)?;
+        state_file::replace(&self.path, &text)?;
         self.followed = Some(followed);
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use stor_device::blockdev::{self, Claim};
+use stor_host::{mountinfo, process};
 
 use super::device::{DeviceError, Ending};
 
@@ -81,43 +82,22 @@ fn numbers(blocks: &Path, name: &str) -> BTreeSet<String> {
 
 fn mounts(name: &str) -> Vec<String> {
     let wanted = numbers(Path::new(BLOCKS), name);
-    let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let place = |line: &str| {
-        let mut fields = line.split(' ');
-        let is_on_it = wanted.contains(fields.nth(2)?);
-        is_on_it.then(|| format!("mounted on {}", fields.nth(1).unwrap_or("?")))
-    };
-    mountinfo.lines().filter_map(place).collect()
+    let table = mountinfo::read().unwrap_or_default();
+    mountinfo::parse(&table)
+        .filter(|mount| wanted.contains(&mount.device_number()))
+        .map(|mount| format!("mounted on {}", mount.mount_point))
+        .collect()
 }
 
 /// Processes that have the device or a partition open, but for this one, which may have claimed it. By numbers: a pod has it under
 /// a name of its own. What cannot be looked at is left out.
 fn processes(name: &str) -> Vec<String> {
-    let mut found = Vec::new();
     let wanted = numbers(Path::new(BLOCKS), name);
-    let own = std::process::id();
-    for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let is_process = process
-            .file_name()
-            .to_str()
-            .is_some_and(|name| name.parse::<u32>().is_ok_and(|pid| pid != own));
-        if !is_process {
-            continue;
-        }
-        let files = fs::read_dir(process.path().join("fd"))
-            .into_iter()
-            .flatten()
-            .flatten();
-        if files.into_iter().any(|file| is_device(&file.path(), &wanted)) {
-            let name = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-            found.push(format!(
-                "open in {} (pid {})",
-                name.trim(),
-                process.file_name().to_string_lossy()
-            ));
-        }
-    }
-    found
+    let own = std::process::id().cast_signed();
+    process::pids()
+        .filter(|pid| *pid != own && process::descriptors(*pid).any(|file| is_device(&file, &wanted)))
+        .map(|pid| format!("open in {} (pid {pid})", process::name(pid).unwrap_or_default()))
+        .collect()
 }
 
 /// Whether an open file is a device of one of these numbers. Nothing is asked of a file system, which may not answer.

@@ -13,13 +13,15 @@ use std::process::Stdio;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Pid, Signal};
+use stor_host::atomic_file::sync_directory;
+use stor_host::process::{self, CommandLine};
 use stor_replication::ids::{Epoch, VolumeId};
 use thiserror::Error;
 use tokio::process::{Child, Command};
 use uuid::Uuid;
 
-use crate::agent::durable::{self, ReplaceError};
 use crate::state_dir::Paths;
+use crate::state_file::{self, ReplaceError};
 
 /// A log above this size begins anew at the next start of the engine; the one before is kept.
 const LOG_SIZE: u64 = 4 << 20;
@@ -43,15 +45,7 @@ impl std::fmt::Display for ProcessId {
 impl ProcessId {
     /// The process that has this pid now, unless it has ended (a zombie has).
     pub fn of(pid: i32) -> Option<Self> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The second field is the name in brackets, and may hold anything.
-        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-        let state = fields.next()?;
-        if matches!(state, "Z" | "X" | "x") {
-            return None;
-        }
-        // Field 22 of the line; the state is field 3.
-        let start = fields.nth(18)?.parse().ok()?;
+        let start = process::start_time(pid)?;
         Some(Self {
             pid: Pid::from_raw(pid)?,
             start,
@@ -82,16 +76,9 @@ impl ProcessId {
 
 /// Which of our volumes the process is the engine of, told by its command line.
 fn engine_of(pid: i32, paths: &Paths) -> Option<VolumeId> {
-    let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let mut words = line.split(|byte| *byte == 0).map(String::from_utf8_lossy);
-    words.nth(1).filter(|word| word == "engine")?;
-    let words: Vec<_> = words.collect();
-    let after = |name: &str| {
-        let place = words.iter().position(|word| word == name)?;
-        words.get(place + 1)
-    };
-    let volume = VolumeId(Uuid::parse_str(after("--volume")?).ok()?);
-    let control = Path::new(after("--control")?.as_ref());
+    let line = CommandLine::of(pid).filter(|line| line.has_subcommand("engine"))?;
+    let volume = VolumeId(Uuid::parse_str(line.value_of("--volume")?.to_str()?).ok()?);
+    let control = Path::new(line.value_of("--control")?);
     (control == paths.control_socket(volume) && sees_our_state(pid, paths)).then_some(volume)
 }
 
@@ -109,11 +96,8 @@ fn sees_our_state(pid: i32, paths: &Paths) -> bool {
 /// Every engine of this state directory that runs.
 pub fn running(paths: &Paths) -> io::Result<Vec<(VolumeId, ProcessId)>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir("/proc")? {
-        let name = entry?.file_name();
-        let Some(pid) = name.to_str().and_then(|name| name.parse::<i32>().ok()) else {
-            continue;
-        };
+    for pid in process::try_pids()? {
+        let pid = pid?;
         if let Some(volume) = engine_of(pid, paths)
             && let Some(process) = ProcessId::of(pid)
         {
@@ -213,7 +197,7 @@ pub fn spawn(
         .and_then(ProcessId::of)
         .ok_or_else(|| start_error(io::Error::other("it ended at once")))?;
     let note = format!("{} {}\n", process.pid(), process.start);
-    durable::replace(&paths.engine(volume).join("pid"), note.as_bytes())?;
+    state_file::replace(&paths.engine(volume).join("pid"), note.as_bytes())?;
     Ok((process, child))
 }
 
@@ -235,13 +219,13 @@ fn open_log(path: &Path) -> Result<File, SpawnError> {
 
 /// Notes that `epoch` is used: whatever happened to its engine, the next one needs a later epoch.
 pub fn record_epoch(paths: &Paths, volume: VolumeId, epoch: Epoch) -> Result<(), ReplaceError> {
-    durable::replace(
+    state_file::replace(
         &paths.engine(volume).join("epoch"),
         format!("{epoch}\n").as_bytes(),
     )?;
     // The directory may be new, and the note must not vanish with it.
     let engines = paths.engines();
-    durable::sync_directory(&engines).map_err(|source| ReplaceError {
+    sync_directory(&engines).map_err(|source| ReplaceError {
         path: engines,
         source,
     })
@@ -264,7 +248,7 @@ pub fn record_guest(paths: &Paths, volume: VolumeId, attachment: u64) -> Result<
     let time = u64::try_from(time.as_nanos()).unwrap_or(0);
     let session = time.max(before.saturating_add(1));
     let path = paths.engine(volume).join("attachment");
-    durable::replace(&path, format!("{attachment} {session}\n").as_bytes())?;
+    state_file::replace(&path, format!("{attachment} {session}\n").as_bytes())?;
     Ok(GuestNote { attachment, session })
 }
 

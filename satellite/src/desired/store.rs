@@ -30,9 +30,9 @@ use stor_replication::ids::{Epoch, VolumeId};
 use thiserror::Error;
 
 use super::Desired;
-use crate::agent::durable::{self, ReplaceError};
 use crate::desired::retained;
 use crate::desired::volume_row::RowError;
+use crate::state_file::{self, ReplaceError};
 
 const MAGIC: &[u8; 8] = b"STORDSRD";
 const VERSION: u32 = 1;
@@ -190,7 +190,7 @@ impl Store {
         };
         if self.message.as_ref() != Some(&message) || highest != self.highest {
             before_save(&accepted)?;
-            durable::replace(&self.path, &encode(highest, &message)).map_err(StoreError::from)?;
+            state_file::replace(&self.path, &encode(highest, &message)).map_err(StoreError::from)?;
         }
         self.highest = highest;
         self.message = Some(message);

@@ -38,7 +38,7 @@ impl Shell {
                 }
             }
             Ok(Outcome::Accepted(fd)) => {
-                if let Some(times) = self.quiet.say(now(), "a client is refused") {
+                if let Some(times) = self.quiet.admit(now().0, "a client is refused") {
                     tracing::warn!(
                         limit = MAX_CLIENTS,
                         times,
@@ -49,7 +49,7 @@ impl Shell {
             }
             Ok(_) => {}
             Err(error) => {
-                if let Some(times) = self.quiet.say(now(), &error.to_string()) {
+                if let Some(times) = self.quiet.admit(now().0, &error.to_string()) {
                     tracing::warn!(%error, times, "a client could not be accepted");
                 }
                 // Out of descriptors, mostly: at once it would fail again, and keep the thread from I/O.

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use stor_device::{Reactor, Waker, fd_passing};
+use stor_host::log_limit::LogLimiter;
 use stor_replication::ids::{Epoch, VolumeId};
 use thiserror::Error;
 
@@ -22,7 +23,6 @@ use super::Args;
 use super::event_loop::now;
 use crate::engine_control::{Config, FromEngine, MAX_MESSAGE, Report, ToEngine};
 use crate::peer_tls::{IdentityFile, Peers};
-use crate::quiet::Quiet;
 
 /// Messages of the agent not yet taken by the engine; more stay in the socket.
 const INBOX: usize = 64;
@@ -91,7 +91,7 @@ impl AgentLink {
             volume: args.volume,
             peers: peers.clone(),
             identity: IdentityFile::default(),
-            quiet: Quiet::default(),
+            quiet: LogLimiter::default(),
             listener,
             fuse,
             state: Arc::clone(&state),
@@ -209,7 +209,7 @@ struct Thread {
     peers: Peers,
     identity: IdentityFile,
     /// Trouble with it: it is looked at every second.
-    quiet: Quiet,
+    quiet: LogLimiter,
     listener: UnixListener,
     fuse: Option<OwnedFd>,
     state: Arc<Mutex<State>>,
@@ -301,7 +301,7 @@ impl Thread {
             Ok(false) => {}
             Ok(true) => tracing::info!("new connections show the certificate that the node has now"),
             Err(error) => {
-                if let Some(times) = self.quiet.say(now(), &error.to_string()) {
+                if let Some(times) = self.quiet.admit(now().0, &error.to_string()) {
                     tracing::error!(
                         %error, times,
                         "the node's certificate can't be used: connections to replicas can't be made anew before it can, or there \

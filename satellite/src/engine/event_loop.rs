@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use stor_device::{BufPool, Completion, Fd, Reactor, clock};
+use stor_host::log_limit::LogLimiter;
 use stor_replication::body::Body;
 use stor_replication::engine::{Command, Engine, Event, IoError, Start, State};
 use stor_replication::ids::ReplicaId;
@@ -30,7 +31,6 @@ use super::ublk::Ublk;
 use super::{Args, EngineError};
 use crate::engine_control::{Config, FromEngine, ToEngine, Transport};
 use crate::payload::Data;
-use crate::quiet::Quiet;
 
 /// Unused buffers kept. An idle engine is to stay below 8 MiB in all.
 const KEEP: usize = 1 << 20;
@@ -92,7 +92,7 @@ pub(super) struct Shell {
     /// Who refused the right, as it was told last.
     pub(super) barred: String,
     /// Clients turned away and connections lost, said with a pause in between.
-    pub(super) quiet: Quiet,
+    pub(super) quiet: LogLimiter,
     /// When to accept again after that failed.
     pub(super) accept_at: Option<Time>,
 }
@@ -184,7 +184,7 @@ impl Shell {
             report_at: Time::default(),
             report_due: true,
             barred: String::new(),
-            quiet: Quiet::default(),
+            quiet: LogLimiter::default(),
             accept_at: None,
         })
     }
@@ -379,7 +379,7 @@ impl Shell {
                 if matches!(result, Err(IoError::Media))
                     && let Some(times) = self
                         .quiet
-                        .say(now(), "no replica can read what a client asks for")
+                        .admit(now().0, "no replica can read what a client asks for")
                 {
                     tracing::error!(times, "a read fails: no replica can read these bytes");
                 }

@@ -112,7 +112,7 @@ impl Shell {
     pub(super) fn link_lost(&mut self, id: u64, why: &str) {
         if let Some(link) = self.links.remove(&id) {
             // One that takes connections and ends them is dialled for as long as the volume is attached.
-            if let Some(times) = self.quiet.say(now(), &format!("{} {why}", link.replica)) {
+            if let Some(times) = self.quiet.admit(now().0, &format!("{} {why}", link.replica)) {
                 tracing::info!(replica = %link.replica, why, times, "connection to a replica lost");
             }
             self.reactor.close(link.fd);

@@ -10,10 +10,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use stor_host::atomic_file::sync_directory;
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::agent::durable::{self, ReplaceError};
+use crate::state_file::{self, ReplaceError};
 
 /// Its name in the pool's directory.
 pub const MARKER: &str = "stor-pool.json";
@@ -111,7 +112,7 @@ pub fn write(directory: &Path, marker: &Marker) -> Result<(), MarkerError> {
         path: path.clone(),
         source,
     })?;
-    Ok(durable::replace(&path, &text)?)
+    Ok(state_file::replace(&path, &text)?)
 }
 
 /// Takes the marker away: the directory is nobody's pool any more.
@@ -119,6 +120,6 @@ pub fn remove(directory: &Path) -> io::Result<()> {
     match fs::remove_file(directory.join(MARKER)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
-        Ok(()) => durable::sync_directory(directory),
+        Ok(()) => sync_directory(directory),
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use stor_attach_token::Granted;
 use stor_device::{BufPool, Choice, Completion, Fd, Outcome, Reactor, ReactorError, Waker, clock};
+use stor_host::log_limit::LogLimiter;
 use stor_replication::authorization::RightRefusal;
 use stor_replication::body::Body;
 use stor_replication::ids::{ConnId, ReplicaId, VolumeId};
@@ -32,7 +33,6 @@ use super::{ReplicaSpec, ReplicaState, Shared};
 use crate::channel::Channel;
 use crate::payload::Data;
 use crate::peer_tls::Peers;
-use crate::quiet::Quiet;
 use crate::snapshot::create::Restored;
 use crate::snapshot::file_pool::CopyKey;
 use crate::snapshot::rebuild::server::{ReadDone, Reader, is_for_copy};
@@ -142,7 +142,7 @@ pub(crate) struct Loop<'a> {
     /// Connections bound to a replica.
     pub(crate) sessions: usize,
     /// Connections that could not be taken, or did not show who they are.
-    pub(crate) turned_away: Quiet,
+    pub(crate) turned_away: LogLimiter,
     /// When to accept again after that failed.
     accept_at: Option<Time>,
     pub(crate) changed: bool,
@@ -204,7 +204,7 @@ impl<'a> Loop<'a> {
             pauses: Pauses::default(),
             room_looks: Looks::default(),
             sessions: 0,
-            turned_away: Quiet::default(),
+            turned_away: LogLimiter::default(),
             accept_at: None,
             changed: false,
         }
@@ -308,7 +308,7 @@ impl Loop<'_> {
                 self.greet(id, fd);
             }
             Ok(Outcome::Accepted(fd)) => {
-                if let Some(times) = self.turned_away.say(now(), "too many") {
+                if let Some(times) = self.turned_away.admit(now().0, "too many") {
                     tracing::warn!(
                         limit = MAX_CONNECTIONS,
                         times,
@@ -320,7 +320,7 @@ impl Loop<'_> {
             Ok(_) => {}
             Err(error) => {
                 // Out of descriptors, mostly: tried again when some may be free, without holding I/O up.
-                if let Some(times) = self.turned_away.say(now(), &error.to_string()) {
+                if let Some(times) = self.turned_away.admit(now().0, &error.to_string()) {
                     tracing::warn!(%error, times, "a connection could not be accepted");
                 }
                 self.accept_at = Some(now() + ACCEPT_AGAIN);

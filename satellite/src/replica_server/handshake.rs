@@ -147,7 +147,7 @@ impl Loop<'_> {
         let (tls, gives_way) = match self.greeter.greet(id, from, now()) {
             Ok(greeted) => greeted,
             Err(error) => {
-                if let Some(times) = self.turned_away.say(now(), "no certificate") {
+                if let Some(times) = self.turned_away.admit(now().0, "no certificate") {
                     tracing::warn!(%error, times, "a data connection is refused");
                 }
                 return self.reactor.close(fd);
@@ -174,7 +174,7 @@ impl Loop<'_> {
     pub(super) fn tell_stranger(&mut self, id: ConnId, error: &ChannelError) {
         if let ChannelError::Tls(_) = error
             && self.greeter.is_waiting(id)
-            && let Some(times) = self.turned_away.say(now(), "stranger")
+            && let Some(times) = self.turned_away.admit(now().0, "stranger")
         {
             let peer = self.peer_address(id);
             tracing::warn!(

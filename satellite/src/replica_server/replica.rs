@@ -5,6 +5,7 @@ use std::io;
 
 use stor_attach_token::Seconds;
 use stor_device::{BufPool, Completion, Fd, Outcome, Reactor, Shared, Sync};
+use stor_host::log_limit::LogLimiter;
 use stor_replication::authorization::Authorised;
 use stor_replication::ids::{ConnId, SnapshotId};
 use stor_replication::metadata_format::PAGE;
@@ -17,7 +18,6 @@ use super::ReplicaSpec;
 use super::pre_resync_clone::{Keeper, Next};
 use super::reopen::Retry;
 use crate::payload::Data;
-use crate::quiet::Quiet;
 use crate::snapshot::copy_on_write::Fillings;
 
 /// What a reactor operation of a replica was for.
@@ -84,7 +84,7 @@ pub(crate) struct Served {
     /// When it was opened, seconds since 1970.
     pub(crate) opened_at: u64,
     /// Failures of its disk operations, said with a pause in between.
-    failures: Quiet,
+    failures: LogLimiter,
     /// Engines that wait for that to be kept.
     pub(crate) held: Vec<(ConnId, Header, Authorised)>,
     /// After its disk failed: how far its reopening is.
@@ -154,7 +154,7 @@ impl Served {
             growing: false,
             mended: String::new(),
             opened_at: Seconds::now().0,
-            failures: Quiet::default(),
+            failures: LogLimiter::default(),
             held: Vec::new(),
             retry: None,
         }
@@ -458,7 +458,7 @@ impl Served {
             _ => DiskError::Failed,
         };
         // A full pool fails each of a thousand writes; what fails is in the first line, how often in the next.
-        if let Some(times) = self.failures.say(now, &error.to_string()) {
+        if let Some(times) = self.failures.admit(now.0, &error.to_string()) {
             tracing::warn!(
                 volume = %self.spec.volume, replica = %self.spec.replica, data = %self.spec.data.display(), ?work, %error, times,
                 "disk operation failed"

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::agent::durable::{self, ReplaceError, Unreadable};
+use crate::state_file::{self, ReplaceError, Unreadable};
 
 mod paths;
 
@@ -235,7 +235,7 @@ fn check_identity(root: &Path, node: &str) -> Result<(), StateDirError> {
         node: node.to_owned(),
         source,
     };
-    match durable::read_record::<Identity>(&path, VERSION) {
+    match state_file::read_record::<Identity>(&path, VERSION) {
         Ok(Some(identity)) if identity.node != node => Err(StateDirError::OtherNode {
             path: root.to_owned(),
             found: identity.node,
@@ -248,7 +248,7 @@ fn check_identity(root: &Path, node: &str) -> Result<(), StateDirError> {
                 node: node.to_owned(),
             };
             let text = serde_json::to_vec_pretty(&identity).map_err(damaged)?;
-            Ok(durable::replace(&path, &text)?)
+            Ok(state_file::replace(&path, &text)?)
         }
         Err(Unreadable::Newer(version)) => Err(StateDirError::Newer {
             path: root.to_owned(),

@@ -10,6 +10,7 @@ use serde::Serialize;
 use stor_api::backup::{self, Description};
 use stor_api::client::DownloadError;
 use stor_api::size;
+use stor_host::atomic_file::sync_directory;
 
 use crate::context::Context;
 use crate::error::Failure;
@@ -117,9 +118,7 @@ async fn write(context: &Context, file: &Path, draft: &Path, local: bool) -> Res
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
-    File::open(directory)
-        .and_then(|directory| directory.sync_all())
-        .map_err(failed("sync", directory))?;
+    sync_directory(directory).map_err(failed("sync", directory))?;
     Ok(Made {
         file: file.to_owned(),
         bytes,

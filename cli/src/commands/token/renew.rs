@@ -1,11 +1,12 @@
 //! `storctl token renew`: the same token, which knows the cluster by its present authority.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use stor_api::client::Wish;
+use stor_host::atomic_file::{Draft, OWNER_ONLY};
 use stor_pki::AccessToken;
 
 use crate::context::Context;
@@ -44,25 +45,19 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     let before = fs::metadata(&path)?;
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.new", std::process::id()));
-    let draft = path.with_file_name(name);
+    let temporary = path.with_file_name(name);
     let write = || {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&draft)?;
-        file.write_all(text.as_bytes())?;
+        let draft = Draft::create_at(&path, temporary.clone(), OWNER_ONLY)?;
+        let file = draft.file();
         let made = file.metadata()?;
         if (made.uid(), made.gid()) != (before.uid(), before.gid()) {
-            fchown(&file, Some(before.uid()), Some(before.gid()))?;
+            fchown(file, Some(before.uid()), Some(before.gid()))?;
         }
         file.set_permissions(before.permissions())?;
-        file.sync_all()?;
-        fs::rename(&draft, &path)?;
-        File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
+        draft.write(text.as_bytes())?.commit()
     };
     write().inspect_err(|_| {
         // What could not be written is of no use; it may not be there.
-        _ = fs::remove_file(&draft);
+        _ = fs::remove_file(&temporary);
     })
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stor_api::objects::{Attachment, Node};
 use stor_api::size;
+use stor_host::mountinfo;
 
 use super::load::{Load, Target, Written};
 use super::{command, image, nbd::Nbd, tree};
@@ -252,13 +253,8 @@ pub(crate) async fn unmount(place: &Place) -> Result<(), Failure> {
 }
 
 fn is_mounted(at: &Path) -> bool {
-    let Some(at) = at.to_str() else { return false };
-    // The kernel writes blanks in paths as \040.
-    let shown = at.replace('\\', r"\134").replace(' ', r"\040");
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    mounts
-        .lines()
-        .any(|line| line.split(' ').nth(4) == Some(shown.as_str()))
+    let table = mountinfo::read().unwrap_or_default();
+    mountinfo::parse(&table).any(|mount| mount.mount_point.to_path() == at)
 }
 
 #[cfg(test)]

@@ -251,7 +251,10 @@ impl Shell {
         let Some(way) = self.host.ways.remove(&id) else {
             return;
         };
-        if let Some(times) = self.quiet.say(now(), &format!("guests by {} {why}", way.node)) {
+        if let Some(times) = self
+            .quiet
+            .admit(now().0, &format!("guests by {} {why}", way.node))
+        {
             tracing::info!(
                 node = way.node,
                 why,

@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use stor_host::mountinfo;
 
 /// Where the kernel tells of block devices, by their numbers.
 pub(in crate::pool) const DEVICES: &str = "/sys/dev/block";
@@ -186,20 +187,21 @@ fn told(devices: &Path, device: u64, what: &str) -> Option<String> {
 /// The block device that was named when the file system of `path` was mounted.
 fn source(path: &Path) -> Option<u64> {
     let path = fs::canonicalize(path).ok()?;
-    let table = fs::read_to_string("/proc/self/mountinfo").ok()?;
+    let table = mountinfo::read().ok()?;
     let metadata = fs::metadata(source_in(&table, &path)?).ok()?;
     metadata.file_type().is_block_device().then(|| metadata.rdev())
 }
 
-fn source_in(table: &str, path: &Path) -> Option<PathBuf> {
-    let mount = |line: &str| {
-        let (mount, system) = line.split_once(" - ")?;
-        let at = PathBuf::from(mount.split(' ').nth(4)?);
-        let source = PathBuf::from(system.split(' ').nth(1)?);
-        path.starts_with(&at).then(|| (at.components().count(), source))
+fn source_in(table: &[u8], path: &Path) -> Option<PathBuf> {
+    let above = |mount: mountinfo::Mount<'_>| {
+        let at = mount.mount_point.to_path();
+        path.starts_with(&at)
+            .then(|| (at.components().count(), mount.source.to_path()))
     };
     // Of two at the same place, the later one hides the earlier.
-    let (_, source) = table.lines().filter_map(mount).max_by_key(|(depth, _)| *depth)?;
+    let (_, source) = mountinfo::parse(table)
+        .filter_map(above)
+        .max_by_key(|(depth, _)| *depth)?;
     Some(source)
 }
 
@@ -315,7 +317,7 @@ mod tests {
 
     #[test]
     fn the_drive_of_a_mount_is_the_one_of_the_deepest_and_latest() {
-        let table = "22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n\
+        let table = b"22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n\
                      40 22 0:41 / /srv/pool rw - btrfs /dev/sdb rw\n\
                      41 22 0:42 / /srv/pool rw,noatime shared:2 - btrfs /dev/sdc rw\n";
         let source = |path: &str| source_in(table, Path::new(path));

@@ -9,6 +9,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use stor_host::mountinfo;
+
 use super::fingerprint::Content;
 use super::lsblk::{self, Disk, DiskError, LSBLK_DEADLINE, Looks, READ_ONLY};
 use crate::pool::serial_executor::Turns;
@@ -160,7 +162,9 @@ fn signs(looks: Looks) -> BTreeSet<String> {
             signs.insert(format!("{name} is disk {}", number.trim()));
         }
     }
-    signs.extend(uses(&table("/proc/self/mountinfo"), looks).map(str::to_owned));
+    // Whole lines are compared, so that a change of any field counts.
+    let mounts = mountinfo::read().unwrap_or_default();
+    signs.extend(uses(&String::from_utf8_lossy(&mounts), looks).map(str::to_owned));
     // Behind the name is how full it is.
     let swaps = table("/proc/swaps");
     signs.extend(

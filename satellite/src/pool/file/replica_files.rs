@@ -18,12 +18,12 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use stor_host::atomic_file::sync_directory;
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::metadata_format::{PAGE, Superblock, decode_superblock};
 use thiserror::Error;
 use uuid::Uuid;
 
-use crate::agent::durable::sync_directory;
 use crate::failpoint;
 use crate::replica_server::{pre_sync_files, unfinished};
 

@@ -1,21 +1,15 @@
-//! Files that are replaced whole: after a crash at any instant a reader finds the old content or the new
-//! one, never a mixture and never nothing.
-//!
-//! Not here: what the content means.
+//! Versioned state files, replaced atomically ([`stor_host::atomic_file`]) with a failpoint before the rename.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use stor_host::atomic_file::{Draft, OWNER_ONLY};
 use thiserror::Error;
 
 use crate::failpoint;
-
-/// End of the name of a file that is being written. One found later is what a crash left.
-pub const TEMPORARY: &str = ".new";
 
 /// Why a file could not be replaced. The old content is still there.
 #[derive(Debug, Error)]
@@ -68,30 +62,9 @@ pub fn replace(path: &Path, content: &[u8]) -> Result<(), ReplaceError> {
 }
 
 fn try_replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidInput,
-            "not the path of a file",
-        ));
-    };
-    let mut name = name.to_owned();
-    name.push(TEMPORARY);
-    let temporary = directory.join(&name);
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)?;
-    file.write_all(content)?;
-    // Without this the rename may reach the disk before the content: an empty file after a power cut.
-    file.sync_all()?;
+    let draft = Draft::create(path, OWNER_ONLY)?.write(content)?;
+    // The failpoint is named after the temporary file.
+    let name = draft.temporary().file_name().unwrap_or_default();
     failpoint::point(&name.to_string_lossy());
-    fs::rename(&temporary, path)?;
-    sync_directory(directory)
-}
-
-/// Makes creations, renames and removals in a directory durable.
-pub fn sync_directory(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
+    draft.commit()
 }
