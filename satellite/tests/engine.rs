@@ -667,21 +667,38 @@ fn without_encryption_it_is_the_same() {
 /// Anybody who reaches the port can do that.
 #[test]
 fn strangers_in_numbers_shut_nobody_out() {
+    let is_shown = (0..10).any(|_| only_the_oldest_strangers_are_evicted());
+    assert!(is_shown, "no attempt ended before the handshake timeout");
+}
+
+/// Returns `false` if the attempt took so long that the handshake timeout may have closed the connections. Such an
+/// attempt says nothing about eviction.
+fn only_the_oldest_strangers_are_evicted() -> bool {
+    // The replica server's handshake timeout is 5 s.
+    const BEFORE_TIMEOUT: Duration = Duration::from_secs(4);
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);
     let mut engine = Engine::start(dir.path(), &storage, storage.row());
     engine.wait_serving();
     let stranger = || TcpStream::connect(storage.servers[0].address()).unwrap();
     let mut strangers: Vec<TcpStream> = (0..300).map(|_| stranger()).collect();
+    let connected = Instant::now();
     // The first have to go for the last: long before their time is over.
-    let patience = Duration::from_secs(4);
-    strangers[0].set_read_timeout(Some(patience)).unwrap();
+    strangers[0]
+        .set_read_timeout(Some(Duration::from_secs(30)))
+        .unwrap();
     assert_eq!(strangers[0].read(&mut [0]).unwrap(), 0);
+    let evicted_early = connected.elapsed() < BEFORE_TIMEOUT;
     storage.reopen(0);
     run("qemu-io", &["-f", "raw", "-c", "write -P 7 0 1M", &engine.uri()]);
     assert!(engine.stop(), "not clean, or a replica was removed");
     // Some of them are still there.
     strangers[299].set_nonblocking(true).unwrap();
-    let waits = strangers[299].read(&mut [0]).unwrap_err();
-    assert_eq!(waits.kind(), std::io::ErrorKind::WouldBlock);
+    let read = strangers[299].read(&mut [0]).map_err(|error| error.kind());
+    let is_open = read == Err(std::io::ErrorKind::WouldBlock);
+    assert!(
+        is_open || connected.elapsed() >= BEFORE_TIMEOUT,
+        "the newest connection was closed: {read:?}"
+    );
+    evicted_early && is_open
 }

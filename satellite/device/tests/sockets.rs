@@ -295,7 +295,8 @@ fn dropping_ends_what_is_in_flight() {
         let mut rest = Vec::new();
         let end = peer.read_to_end(&mut rest);
         assert!(rest.len() < 32 << 20, "{end:?}");
-        let sent = (0..100).try_for_each(|_| {
+        // The kernel may close the socket some time after the reactor is gone.
+        let sent = (0..30_000).try_for_each(|_| {
             std::thread::sleep(Duration::from_millis(1));
             peer.write_all(b"anybody there?")
         });

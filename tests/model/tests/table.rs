@@ -1,6 +1,11 @@
 //! The committed tables are what the model says: all configurations are searched again, the bad
 //! histories are found again, every rule has a line, every property is broken by some rule's absence.
-#![expect(clippy::expect_used, clippy::panic, reason = "a test")]
+#![expect(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    reason = "a test"
+)]
 
 use stor_model::check::search;
 use stor_model::rules::Rule;
@@ -72,12 +77,34 @@ fn every_rule_has_a_line_and_it_breaks_or_says_why_not() {
     assert_eq!(table("rules").len(), Rule::ALL.len() + OUTSIDE.len());
 }
 
+/// Whether a configuration is searched in a few seconds, by its number of states in the committed table.
+fn is_small(scope: &str) -> bool {
+    const MAX_STATES: usize = 250_000;
+    let line = table("configurations")
+        .into_iter()
+        .find(|line| cells(line)[1] == scope);
+    line.is_some_and(|line| {
+        cells(line)[3]
+            .parse()
+            .is_ok_and(|states: usize| states <= MAX_STATES)
+    })
+}
+
 #[test]
-fn bad_histories_are_as_committed() {
+fn bad_histories_of_small_configurations_are_as_committed() {
+    bad_histories_are_as_committed(is_small);
+}
+
+#[test]
+fn bad_histories_of_large_configurations_are_as_committed() {
+    bad_histories_are_as_committed(|scope| !is_small(scope));
+}
+
+fn bad_histories_are_as_committed(is_chosen: fn(&str) -> bool) {
     let short = |rule: &Rule| cells(line_of(*rule))[3].parse::<usize>().is_ok();
     let rules: Vec<Rule> = Rule::ALL.iter().copied().filter(short).collect();
     assert!(rules.len() > 15, "few rules are checked: {rules:?}");
-    for rule in rules {
+    for rule in rules.into_iter().filter(|rule| is_chosen(rule.entry().scope)) {
         let out = Out::of(rule);
         assert_eq!(out.line, line_of(rule));
         assert!(
@@ -89,8 +116,17 @@ fn bad_histories_are_as_committed() {
 }
 
 #[test]
-fn all_configurations_hold() {
-    for scope in Scope::ALL {
+fn small_configurations_hold() {
+    configurations_hold(is_small);
+}
+
+#[test]
+fn large_configurations_hold() {
+    configurations_hold(|scope| !is_small(scope));
+}
+
+fn configurations_hold(is_chosen: fn(&str) -> bool) {
+    for scope in Scope::ALL.iter().filter(|scope| is_chosen(scope.name)) {
         let outcome = search(scope, &[]);
         assert_eq!(outcome.bad, None, "{}", scope.name);
         let line = format!(

@@ -8,8 +8,9 @@
 //! In two fifths of the seeds scrubs run beside all that, and blocks rot at the end that another scrub has to mend.
 //! In a third of the seeds snapshots are made; a seed plus 2^40 is the same world with them.
 //!
-//! `STOR_SIM_SEEDS=n` runs n seeds from `STOR_SIM_FIRST` (default: 2000 from 1, in four tests). `night` runs many
-//! and collects what fails, `history` prints what happened in one (`STOR_SIM_SEED=n`). A seed that once failed is
+//! `STOR_SIM_SEEDS=n` runs n seeds from `STOR_SIM_FIRST` (default: 2000 from 1, in four tests). The tests
+//! in `quick` run the first 300 of them. `night` runs many and
+//! collects what fails, `history` prints what happened in one (`STOR_SIM_SEED=n`). A seed that once failed is
 //! a line in `seeds.txt` and always runs, in the world it failed in. `sweep` kills at every place instead of at some.
 #![allow(
     clippy::unwrap_used,
@@ -56,6 +57,10 @@ pub(crate) const SEEDS: &str = include_str!("seeds.txt");
 const AS_FOUND: &str = "# As found:";
 /// Tests that share the seeds.
 const SHARDS: u64 = 4;
+/// Seeds of a full run, in addition to the listed ones.
+const FULL_SEEDS: u64 = 2000;
+/// Seeds of a quick run, in addition to the listed ones.
+const QUICK_SEEDS: u64 = 300;
 
 /// What became of a seed.
 pub(crate) struct Outcome {
@@ -324,14 +329,13 @@ impl Totals {
 
 fn command(seed: u64) -> String {
     format!(
-        "STOR_SIM_SEED={seed} cargo test -p stor-replication --test simulation -- --ignored --nocapture history"
+        "STOR_SIM_SEED={seed} cargo test -p stor-replication --test integration -- --ignored --nocapture simulation::history"
     )
 }
 
-/// A share of the seeds: those committed, and `STOR_SIM_SEEDS` more.
-fn shard(index: u64) {
+/// A share of the seeds: those committed, and `count` more.
+fn shard(index: u64, count: u64) {
     let first = number("STOR_SIM_FIRST").unwrap_or(1);
-    let count = number("STOR_SIM_SEEDS").unwrap_or(2000);
     let totals = Totals::default();
     let seeds = seeds_of(SEEDS).into_iter().chain(first..first + count);
     for (_, seed) in (0..).zip(seeds).filter(|(at, _)| at % SHARDS == index) {
@@ -343,24 +347,61 @@ fn shard(index: u64) {
     totals.judge();
 }
 
-#[test]
-fn the_volume_survives_1_of_4() {
-    shard(0);
+/// The listed seeds and the first few hundred. Each test runs a subset of the seeds of its namesake in [`full`].
+mod quick {
+    fn run_shard(index: u64) {
+        super::shard(index, super::QUICK_SEEDS);
+    }
+
+    #[test]
+    fn the_volume_survives_1_of_4() {
+        run_shard(0);
+    }
+
+    #[test]
+    fn the_volume_survives_2_of_4() {
+        run_shard(1);
+    }
+
+    #[test]
+    fn the_volume_survives_3_of_4() {
+        run_shard(2);
+    }
+
+    #[test]
+    fn the_volume_survives_4_of_4() {
+        run_shard(3);
+    }
 }
 
-#[test]
-fn the_volume_survives_2_of_4() {
-    shard(1);
-}
+/// The listed seeds and `STOR_SIM_SEEDS` more.
+mod full {
+    fn run_shard(index: u64) {
+        super::shard(
+            index,
+            super::number("STOR_SIM_SEEDS").unwrap_or(super::FULL_SEEDS),
+        );
+    }
 
-#[test]
-fn the_volume_survives_3_of_4() {
-    shard(2);
-}
+    #[test]
+    fn the_volume_survives_1_of_4() {
+        run_shard(0);
+    }
 
-#[test]
-fn the_volume_survives_4_of_4() {
-    shard(3);
+    #[test]
+    fn the_volume_survives_2_of_4() {
+        run_shard(1);
+    }
+
+    #[test]
+    fn the_volume_survives_3_of_4() {
+        run_shard(2);
+    }
+
+    #[test]
+    fn the_volume_survives_4_of_4() {
+        run_shard(3);
+    }
 }
 
 /// Many seeds, on all processors, to the end: what fails is printed as a line for `seeds.txt`.
