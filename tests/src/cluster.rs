@@ -1,5 +1,6 @@
-//! A cluster of real processes on loopback for one test: three controllers `c1 c2 c3` (in a virtual machine only the first), storage nodes `s1 s2 s3`,
-//! a diskless node `k1`, as `storctl quickstart` makes them, with programs, ports and a directory of its own.
+//! A cluster of real processes on loopback for one test: controller `c1`, storage nodes `s1 s2 s3` and a diskless
+//! node `k1`, as `storctl quickstart` makes them, with programs, ports and a directory of its own. A test that
+//! needs `c2` and `c3` asks for them with [`with_three_controllers`] or [`Setup::THREE_CONTROLLERS`].
 //!
 //! [`Cluster::start_on_machines`] makes one on machines of its own instead, network namespaces between which the
 //! network can be cut.
@@ -13,6 +14,7 @@ mod machines;
 mod points;
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -30,7 +32,7 @@ use crate::{leftovers, process, wait};
 
 pub use machines::{SECOND, machine_of};
 
-/// Controllers.
+/// The controllers of a cluster that has three. See also [`Cluster::controllers`].
 pub const CONTROLLERS: [&str; 3] = ["c1", "c2", "c3"];
 /// Storage nodes.
 pub const STORAGE: [&str; 3] = ["s1", "s2", "s3"];
@@ -44,10 +46,47 @@ const DAEMONS: [&str; 3] = ["storctl", "stor-controller", "stor-satellite"];
 pub const PROGRAMS: &str = "STOR_TESTS_PROGRAMS";
 /// Each call of the API; calls while controllers are down are given up by the tests' own deadlines.
 const CALL: Duration = Duration::from_secs(30);
+/// The variable from which controllers read shortened timeouts.
+const TIMEOUTS: &str = "STOR_TEST_TIMEOUTS";
 
-/// See the module.
+/// How many controllers a cluster starts with, and their timeouts.
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    controllers: &'static [&'static str],
+    timeouts: Option<&'static str>,
+}
+
+impl Setup {
+    /// `c1` alone. This is enough for a test that is not about controllers.
+    pub const ONE_CONTROLLER: Self = Self {
+        controllers: &["c1"],
+        timeouts: None,
+    };
+    /// All of [`CONTROLLERS`].
+    pub const THREE_CONTROLLERS: Self = Self {
+        controllers: &CONTROLLERS,
+        timeouts: None,
+    };
+
+    /// Shortens control-plane timeouts. The format is that of `STOR_TEST_TIMEOUTS`: `NAME=SECONDS,...`.
+    #[must_use]
+    pub const fn with_timeouts(mut self, timeouts: &'static str) -> Self {
+        self.timeouts = Some(timeouts);
+        self
+    }
+
+    /// The variables that the daemons of the cluster in `root` are started with.
+    fn environment(self, root: &Path) -> impl Iterator<Item = (&'static str, OsString)> {
+        let points = points::environment(root).map(|(name, path)| (name, path.into()));
+        let timeouts = self.timeouts.map(|timeouts| (TIMEOUTS, timeouts.into()));
+        points.into_iter().chain(timeouts)
+    }
+}
+
+/// A running cluster. Dropping it ends its processes and removes its files.
 #[derive(Debug)]
 pub struct Cluster {
+    setup: Setup,
     runtime: tokio::runtime::Runtime,
     client: Client,
     root: PathBuf,
@@ -60,24 +99,30 @@ pub struct Cluster {
     given_up: bool,
 }
 
-/// Runs a test on a cluster of its own.
+/// Runs a test on a cluster of its own, with one controller.
 pub fn with(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    on(Cluster::start()?, test)
+    on(Cluster::start(Setup::ONE_CONTROLLER)?, test)
 }
 
 /// Runs a test on a cluster as users get it, with its first volume.
 pub fn with_demo(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    on(Cluster::start_with(&[], CONTROLLERS.len(), |_| Ok(()))?, test)
+    on(
+        Cluster::start_with(&[], Setup::THREE_CONTROLLERS, |_| Ok(()))?,
+        test,
+    )
 }
 
-/// Runs a test on a cluster that has `c1` alone.
-pub fn with_one_controller(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    on(Cluster::start_with(&["--empty"], 1, |_| Ok(()))?, test)
+/// Runs a test on a cluster with three controllers.
+pub fn with_three_controllers(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    on(Cluster::start(Setup::THREE_CONTROLLERS)?, test)
 }
 
 /// Runs a test on a cluster of its own whose satellites can be told where to die.
 pub fn with_points(test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    on(Cluster::start_prepared(Cluster::prepare_points)?, test)
+    on(
+        Cluster::start_prepared(Setup::ONE_CONTROLLER, Cluster::prepare_points)?,
+        test,
+    )
 }
 
 /// Runs a test on a cluster on machines of its own.
@@ -95,25 +140,26 @@ fn on(mut cluster: Cluster, test: impl FnOnce(&mut Cluster) -> anyhow::Result<()
 
 impl Cluster {
     /// Starts one and waits until it is healthy.
-    pub fn start() -> anyhow::Result<Self> {
-        Self::start_prepared(|_| Ok(()))
+    pub fn start(setup: Setup) -> anyhow::Result<Self> {
+        Self::start_prepared(setup, |_| Ok(()))
     }
 
     /// Starts one in a directory that `prepare` has put something into or under.
-    pub fn start_prepared(prepare: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<Self> {
-        // The processor of a virtual machine is slow, and no test there is about controllers.
-        let inside = std::env::var_os(wait::INSIDE).is_some();
-        Self::start_with(&["--empty"], if inside { 1 } else { CONTROLLERS.len() }, prepare)
+    pub fn start_prepared(
+        setup: Setup,
+        prepare: impl FnOnce(&Path) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Self> {
+        Self::start_with(&["--empty"], setup, prepare)
     }
 
     fn start_with(
         words: &[&str],
-        controllers: usize,
+        setup: Setup,
         prepare: impl FnOnce(&Path) -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
         leftovers::sweep();
         let root = leftovers::new_root()?;
-        match Self::start_in(root.clone(), words, controllers, prepare) {
+        match Self::start_in(root.clone(), words, setup, prepare) {
             Ok(cluster) => Ok(cluster),
             Err(error) => {
                 leftovers::remove(&root);
@@ -125,13 +171,13 @@ impl Cluster {
     fn start_in(
         root: PathBuf,
         words: &[&str],
-        controllers: usize,
+        setup: Setup,
         prepare: impl FnOnce(&Path) -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
         let dir = put_programs(&root)?;
         prepare(&dir)?;
         let ports = Ports::take()?;
-        let controllers = CONTROLLERS.into_iter().zip((0..).step_by(2)).take(controllers);
+        let controllers = setup.controllers.iter().copied().zip((0..).step_by(2));
         let controllers: BTreeMap<_, _> = controllers
             .map(|(name, port)| {
                 (
@@ -147,10 +193,10 @@ impl Cluster {
             "set_up": [],
         });
         fs::write(dir.join("quickstart.json"), record.to_string())?;
-        let names: Vec<_> = controllers.into_keys().collect();
-        let (client, runtime) = (api(&dir, &names)?, runtime()?);
-        let quickstart = start_quickstart(&root, words)?;
+        let (client, runtime) = (api(&dir, setup.controllers)?, runtime()?);
+        let quickstart = start_quickstart(&root, setup, words)?;
         let mut cluster = Self {
+            setup,
             runtime,
             client,
             root,
@@ -179,6 +225,11 @@ impl Cluster {
             Ok(set_up == Some(STORAGE.len() + 1))
         })?;
         self.wait_healthy()
+    }
+
+    /// The controllers that the cluster started with.
+    pub fn controllers(&self) -> &'static [&'static str] {
+        self.setup.controllers
     }
 
     /// What the quickstart printed.
@@ -397,13 +448,13 @@ fn put_programs(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(dir)
 }
 
-fn start_quickstart(root: &Path, words: &[&str]) -> anyhow::Result<Child> {
+fn start_quickstart(root: &Path, setup: Setup, words: &[&str]) -> anyhow::Result<Child> {
     let log = fs::File::create(root.join("quickstart.log"))?;
     Command::new(root.join("bin/storctl"))
         .args(["quickstart", "--dir"])
         .arg(root.join("d"))
         .args(words)
-        .envs(points::environment(root))
+        .envs(setup.environment(root))
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)

@@ -336,6 +336,13 @@ impl<'a> Volume<'a> {
         Ok(history)
     }
 
+    /// Attaches the volume on the diskless node, writes as [`Volume::fill`] does, and detaches it again.
+    pub fn fill_and_detach(&self, slots: usize) -> anyhow::Result<History> {
+        let history = self.fill(&self.attach_socket()?, slots)?;
+        self.detach(CLIENT)?;
+        Ok(history)
+    }
+
     /// Reads all that was acknowledged through an attachment.
     pub fn holds(&self, medium: &Medium, history: &mut History) -> anyhow::Result<()> {
         let mut open = medium.open()?;

@@ -64,7 +64,7 @@ fn survives<D: Database>(kind: Kind, test: &str) -> anyhow::Result<()> {
         skip::skipped(test, &missing);
         return Ok(());
     }
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         if let Some(missing) = skip::without_lasting_devices(cluster, CLIENT, "fuse")? {
             skip::skipped(test, &missing);
             return Ok(());

@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use stor_api::objects::NodeState;
 
-use super::{CLIENT, CONTROLLERS, Cluster, STORAGE, start_quickstart};
+use super::{CLIENT, Cluster, STORAGE, start_quickstart};
 use crate::volume::Volume;
 use crate::{process, wait};
 
@@ -78,7 +78,7 @@ impl Cluster {
     pub fn start_script(&self, name: &str, variables: &[(&str, &str)]) -> anyhow::Result<()> {
         let script = self.dir().join("run").join(format!("{name}.start"));
         let output = Command::new(&script)
-            .envs(super::points::environment(&self.root))
+            .envs(self.setup.environment(&self.root))
             .envs(variables.iter().copied())
             .stdin(Stdio::null())
             .output()
@@ -109,10 +109,10 @@ impl Cluster {
     /// The same where one daemon can't start.
     pub fn begin_without(&mut self, missing: &str) -> anyhow::Result<()> {
         ensure!(self.network.is_none(), "no quickstart made this cluster");
-        self.quickstart = Some(start_quickstart(&self.root, &[])?);
+        self.quickstart = Some(start_quickstart(&self.root, self.setup, &[])?);
         wait::until(wait::LONG, "every daemon runs", || {
             self.quickstart_runs()?;
-            let names = CONTROLLERS.iter().chain(&STORAGE).chain([&CLIENT]);
+            let names = self.controllers().iter().chain(&STORAGE).chain([&CLIENT]);
             let mut names = names.filter(|name| **name != missing);
             Ok(names.all(|name| self.pid(name).is_some()))
         })?;

@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::process::Signal;
 use stor_api::objects::{ControllerRole, MemberRole, NodeKind, NodeSpec, NodeState, PoolSpec, PoolState};
 
-use super::{CLIENT, CONTROLLERS, Cluster, POOL, STORAGE, api, put_programs, runtime};
+use super::{CLIENT, CONTROLLERS, Cluster, POOL, STORAGE, Setup, api, put_programs, runtime};
 use crate::network::{API_PORT, DATA_PORT, Network, PEER_PORT};
 use crate::ports::Ports;
 use crate::{leftovers, process, wait};
@@ -57,6 +57,7 @@ impl Cluster {
             fs::create_dir(dir.join(part))?;
         }
         let cluster = Self {
+            setup: Setup::THREE_CONTROLLERS,
             client: api(&dir, &CONTROLLERS)?,
             runtime: runtime()?,
             root,

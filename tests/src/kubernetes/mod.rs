@@ -25,7 +25,7 @@ use stor_proto::csi::snapshot_metadata_client::SnapshotMetadataClient;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::cluster::{CONTROLLERS, Cluster, built};
+use crate::cluster::{Cluster, built};
 use crate::{process, wait};
 
 pub use access::Access;
@@ -104,7 +104,7 @@ impl<'a> Kubernetes<'a> {
         fs::write(&token_file, &token.token)?;
         fs::write(&join, cluster.run(client.tenant_join_token(&tenant))?.token)?;
         let mut arguments = vec!["controller".to_owned()];
-        for name in CONTROLLERS {
+        for name in cluster.controllers() {
             arguments.extend([
                 "--url".to_owned(),
                 format!("https://127.0.0.1:{}", cluster.port(name)?),
@@ -145,7 +145,7 @@ impl<'a> Kubernetes<'a> {
         let name = stor_api::name::of_machine(&machine);
         let state = self.dir.join(format!("w{number}"));
         let mut arguments = vec!["run".to_owned()];
-        for controller in CONTROLLERS {
+        for controller in self.cluster.controllers() {
             let address = format!("https://127.0.0.1:{}", self.cluster.peer_port(controller)?);
             arguments.extend(["--controller".to_owned(), address]);
         }

@@ -204,7 +204,9 @@ fn play(cluster: &Cluster, mut fault: impl FnMut(u64) -> anyhow::Result<()>) -> 
 
 #[test]
 fn answers_are_linearizable_while_leaders_are_killed_and_paused() -> anyhow::Result<()> {
-    cluster::with(|cluster| play(cluster, |number| break_leader(cluster, number.is_multiple_of(2))))
+    cluster::with_three_controllers(|cluster| {
+        play(cluster, |number| break_leader(cluster, number.is_multiple_of(2)))
+    })
 }
 
 #[test]

@@ -170,7 +170,7 @@ fn verify(volume: &Volume<'_>, history: &mut History) -> anyhow::Result<()> {
 
 #[test]
 fn an_old_backup_loses_nothing_and_shows_nothing_stale() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let went_on = Volume::create(cluster, "went-on", SIZE, &["s1", "s2"])?;
         let moved = Volume::create(cluster, "moved", SIZE, &["s2", "s3"])?;
         let in_use = Volume::create(cluster, "in-use", SIZE, &["s1", "s3"])?;
@@ -276,7 +276,7 @@ fn an_old_backup_loses_nothing_and_shows_nothing_stale() -> anyhow::Result<()> {
 
 #[test]
 fn a_controller_of_the_time_before_is_not_followed() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db", SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;

@@ -147,9 +147,39 @@ fn quiet(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The rotation alone, without the faults and floods of the next test.
+#[test]
+fn a_ca_rotation_replaces_every_certificate_while_a_volume_is_written() -> anyhow::Result<()> {
+    cluster::with_three_controllers(|cluster| {
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let medium = volume.attach_socket()?;
+        let writer = Writer::start(&medium, OnLoss::Fail)?;
+        writer.wait_for(100)?;
+        let old = Authority::from_pem(&fs::read_to_string(cluster.dir().join("c1/authority.pem"))?)?;
+        // The command is refused while a controller is not reachable, and repeating it continues the rotation.
+        wait::that(wait::LONG, "the rotation is complete", || {
+            let (status, _, complaint) = cluster.storctl(&["controller", "rotate-authority", "--yes"])?;
+            Ok(if status == 0 { Ok(()) } else { Err(complaint) })
+        })?;
+        for name in CONTROLLERS.into_iter().chain(STORAGE).chain([CLIENT]) {
+            let identity = cluster.dir().join(name).join("identity.pem");
+            wait::until(
+                wait::LONG,
+                &format!("{name} has a certificate of the new CA"),
+                || {
+                    let credentials = Credentials::load(&identity)?.context("no credentials")?;
+                    Ok(credentials.roots().first().context("no root")? != old.certificate())
+                },
+            )?;
+        }
+        writer.wait_for(100)?;
+        volume.closes_well(CLIENT, &medium, writer.stop()?)
+    })
+}
+
 #[test]
 fn all_certificates_change_under_load_and_old_keys_open_nothing() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         talkative(cluster)?;
         let processes = Processes::watch();
         let (mut secrets, token) = (Secrets::default(), cluster.scratch().join("ci.token"));

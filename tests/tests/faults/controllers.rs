@@ -16,7 +16,7 @@ const KILLS: usize = 6;
 
 #[test]
 fn an_attached_volume_is_served_while_every_controller_is_down() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
@@ -68,7 +68,7 @@ pub(crate) async fn commands(client: Client, number: usize) -> anyhow::Result<()
 
 #[test]
 fn controllers_killed_again_and_again_keep_the_same_catalogue() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         if Command::new("sqlite3").arg("--version").output().is_err() {
             skip::skipped(
                 "comparing the catalogues",

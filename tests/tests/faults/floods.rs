@@ -215,7 +215,7 @@ fn flood(
 /// may take longer than a request waits for it: then it is told so, and asks again.
 #[test]
 fn a_controller_that_stood_still_answers_all_who_waited() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let file = cluster.scratch().join("ci.token");
         let text = file.display().to_string();
         let made = cluster.storctl(&["token", "create", "ci", "--role", "admin", "--file", &text])?;
@@ -340,7 +340,7 @@ fn tokens(cluster: &Cluster) -> anyhow::Result<(PathBuf, PathBuf)> {
 /// Whoever is on a slow line gets all he asked for. Whoever takes next to nothing is shut out, and has cost little until then.
 #[test]
 fn slow_readers_get_all_greedy_ones_are_shut_out_and_guesses_are_slow() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let leader = cluster.leader()?;
         let api = cluster.port(&leader)?;
         let (good, wrong) = tokens(cluster)?;

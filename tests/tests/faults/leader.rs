@@ -38,7 +38,7 @@ async fn create_all(
 
 #[test]
 fn no_answered_create_is_lost_and_none_is_done_twice() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let answered = Answered::default();
         let clients: Vec<_> = (0..CLIENTS)
             .map(|number| {
@@ -93,7 +93,7 @@ fn exactly_these(cluster: &Cluster, answered: &BTreeMap<String, String>) -> anyh
 /// seen meanwhile may be unknown; nothing failed.
 #[test]
 fn a_leader_that_hangs_is_left_and_nothing_is_called_failed() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
@@ -139,7 +139,7 @@ fn a_leader_that_hangs_is_left_and_nothing_is_called_failed() -> anyhow::Result<
 
 #[test]
 fn the_leader_dies_while_a_node_is_removed_from_the_in_sync_set() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;

@@ -110,7 +110,7 @@ fn lead(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
 
 #[test]
 fn controllers_come_and_go_by_hand_while_volumes_are_used() -> anyhow::Result<()> {
-    cluster::with_one_controller(|cluster| {
+    cluster::with(|cluster| {
         cluster.ask(&ALL)?;
         let (cluster, ports) = (&*cluster, Ports::take()?);
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;

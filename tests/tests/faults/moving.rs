@@ -53,7 +53,7 @@ fn is_gone(cluster: &Cluster, volume: &Volume<'_>, node: &str) -> anyhow::Result
 
 #[test]
 fn a_replica_moves_while_those_who_carry_it_out_die() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = on_two(cluster)?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
@@ -111,7 +111,7 @@ fn a_node_is_drained_and_used_again() -> anyhow::Result<()> {
 
 #[test]
 fn what_was_on_a_lost_node_is_replaced() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let used = on_two(cluster)?;
         let medium = used.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
@@ -176,7 +176,7 @@ fn a_detached_volume_moves_and_stays_thin() -> anyhow::Result<()> {
 
 #[test]
 fn a_volume_grows_while_a_node_its_engine_and_the_leader_die() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = on_two(cluster)?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Reconnect)?;

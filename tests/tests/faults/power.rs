@@ -82,7 +82,7 @@ impl<'a> Mounted<'a> {
 
 #[test]
 fn machines_go_off_and_on_in_turn_and_all_together() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         // Devices of all clusters of a machine are in one directory.
         let name = format!("p{}", std::process::id());
         let mounted = Mounted::begin(cluster, &name)?;

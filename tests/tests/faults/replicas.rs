@@ -214,7 +214,7 @@ fn daemons() -> Vec<&'static str> {
 /// again, with all that was flushed.
 #[test]
 fn a_device_is_there_again_after_a_power_cut_of_everything() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         if let Some(missing) = skip::without_transport(cluster, CLIENT, "fuse")? {
             skip::skipped("a device after a power cut", &missing);
             return Ok(());
@@ -245,7 +245,7 @@ fn a_device_is_there_again_after_a_power_cut_of_everything() -> anyhow::Result<(
 
 #[test]
 fn everything_killed_at_once_comes_back_with_all_that_was_acknowledged() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Reconnect)?;

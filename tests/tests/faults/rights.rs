@@ -170,7 +170,7 @@ fn start_with(cluster: &Cluster, node: &str, (name, value): (&str, &str)) -> any
 
 #[test]
 fn satellites_restarted_long_after_the_last_controller_go_on_serving() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use anyhow::{Context as _, ensure};
 use stor_api::objects::{Event, Scrub, ScrubSpec, ScrubState};
 use stor_tests::block::BLOCK;
-use stor_tests::cluster::{self, CLIENT, Cluster};
+use stor_tests::cluster::{self, CLIENT, Cluster, Setup};
 use stor_tests::lossy::{self, Disk};
 use stor_tests::medium::Medium;
 use stor_tests::volume::{self, Volume};
@@ -160,7 +160,7 @@ fn what_rots_under_a_writer_is_found_mended_and_told() -> anyhow::Result<()> {
 fn with_worn(test: impl FnOnce(&Cluster, &Disk) -> anyhow::Result<()>) -> anyhow::Result<()> {
     // Goes after the processes that use it.
     let mut disk = None;
-    let cluster = Cluster::start_prepared(|dir| {
+    let cluster = Cluster::start_prepared(Setup::ONE_CONTROLLER, |dir| {
         let point = dir.join("s2");
         fs::create_dir(&point)?;
         disk = Some(Disk::mount(&point)?);
@@ -328,7 +328,7 @@ fn of_two_copies_that_differ_both_stay_until_somebody_says_which_is_right() -> a
 fn a_scrub_goes_on_when_engine_agent_and_leader_are_killed() -> anyhow::Result<()> {
     /// Ten seconds are between two reports of where it is, at this pace ten mebibytes.
     const SLOW: u64 = MIB;
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2", "s3"])?;
         let medium = volume.attach_socket()?;
         put_still(&medium)?;

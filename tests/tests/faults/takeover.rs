@@ -185,7 +185,7 @@ fn socket(medium: &Medium) -> anyhow::Result<Nbd> {
 /// volumes meanwhile.
 #[test]
 fn an_engine_that_slept_for_a_minute_neither_writes_nor_reads_stale_data() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::End)?;

@@ -8,7 +8,7 @@ use anyhow::ensure;
 use stor_api::client::Error;
 use stor_api::objects::{PoolState, SnapshotState, VolumeState};
 use stor_tests::clients::run_ok;
-use stor_tests::cluster::{self, CLIENT, Cluster};
+use stor_tests::cluster::{self, Cluster};
 use stor_tests::vm::EVERY_STEP;
 use stor_tests::volume::Volume;
 use stor_tests::{block, wait};
@@ -77,7 +77,7 @@ pub(crate) fn each_is_survived(cluster: &Cluster) -> anyhow::Result<()> {
     undisturbed(cluster, pool)?;
     deaths += at_each_step(cluster, &[volume, no_volume], 2)?;
     undisturbed(cluster, volume)?;
-    fill(Volume::of(cluster, "v"))?;
+    Volume::of(cluster, "v").fill_and_detach(WRITTEN)?;
     // Each of these is one change.
     deaths += at_each_step(cluster, &[snapshot, no_snapshot], 1)?;
     undisturbed(cluster, snapshot)?;
@@ -105,7 +105,7 @@ pub(crate) fn each_is_survived(cluster: &Cluster) -> anyhow::Result<()> {
 /// A volume on s1 has a replica in the pool, another pool of its node, and neither.
 fn replicas_come_and_go(cluster: &Cluster) -> anyhow::Result<usize> {
     const FILES: &str = cluster::POOL;
-    fill(Volume::create(cluster, "w", 8 << 20, &["s1"])?)?;
+    Volume::create(cluster, "w", 8 << 20, &["s1"])?.fill_and_detach(WRITTEN)?;
     for (node, pool) in [("s2", FILES), (NODE, FILES), (NODE, POOL)] {
         storctl(cluster, &["pool", "set", pool, "--node", node, "--tag", "for-w"])?;
     }
@@ -261,12 +261,7 @@ fn is_well_and_holds(cluster: &Cluster, name: &str, mebibytes: u64) -> Result<()
     holds(Volume::of(cluster, name)).map_err(|error| format!("{error:#}"))
 }
 
-fn fill(volume: Volume<'_>) -> anyhow::Result<()> {
-    volume.fill(&volume.attach_socket()?, WRITTEN)?;
-    volume.detach(CLIENT)
-}
-
-/// Every replica has what [`fill`] wrote.
+/// Every replica has what [`Volume::fill_and_detach`] wrote.
 fn holds(volume: Volume<'_>) -> anyhow::Result<()> {
     let written: Vec<u8> = (0..WRITTEN as u64)
         .flat_map(|slot| block::fill(slot, 1))

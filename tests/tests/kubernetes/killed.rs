@@ -13,11 +13,11 @@ use stor_tests::{process, wait};
 use tonic::Code;
 
 use super::kubelet::within;
-use super::{SIZE, moments, tenant, with_mounts};
+use super::{SIZE, moments, tenant, with_three_controllers};
 
 #[test]
 fn a_pod_writes_on_whatever_dies() -> anyhow::Result<()> {
-    with_mounts("a_pod_writes_on_whatever_dies", |cluster| {
+    with_three_controllers("a_pod_writes_on_whatever_dies", |cluster| {
         let settings = Settings {
             cut_off_seconds: Some(15),
             ..Settings::default()

@@ -46,13 +46,28 @@ fn tenant(name: &str) -> TenantSpec {
 
 /// Runs a test where volumes can be mounted; devices of all clusters of a machine have names of one kind.
 fn with_mounts(test: &str, body: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    cluster::with(
-        |cluster| match skip::without_lasting_devices(cluster, CLIENT, "fuse")? {
-            Some(missing) => {
-                skip::skipped(test, &missing);
-                Ok(())
-            }
-            None => body(cluster),
-        },
-    )
+    cluster::with(|cluster| if_mounts_work(test, cluster, body))
+}
+
+/// Runs the body of a test, or reports the test as skipped if the node cannot mount volumes.
+fn if_mounts_work(
+    test: &str,
+    cluster: &mut Cluster,
+    body: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    match skip::without_lasting_devices(cluster, CLIENT, "fuse")? {
+        Some(missing) => {
+            skip::skipped(test, &missing);
+            Ok(())
+        }
+        None => body(cluster),
+    }
+}
+
+/// [`with_mounts`] on a cluster with three controllers.
+fn with_three_controllers(
+    test: &str,
+    body: impl FnOnce(&mut Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    cluster::with_three_controllers(|cluster| if_mounts_work(test, cluster, body))
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use stor_tests::cluster::{CLIENT, CONTROLLERS, Cluster, STORAGE};
+use stor_tests::cluster::{CLIENT, CONTROLLERS, Cluster, STORAGE, Setup};
 use stor_tests::lossy::Disk;
 use stor_tests::lossy::chance::Chance;
 use stor_tests::lossy::tree::Lost;
@@ -46,7 +46,7 @@ impl Machines {
     /// Starts all of them on empty disks.
     pub(crate) fn start() -> anyhow::Result<Self> {
         let mut disks = BTreeMap::new();
-        let cluster = Cluster::start_prepared(|dir| {
+        let cluster = Cluster::start_prepared(Setup::THREE_CONTROLLERS, |dir| {
             for name in all() {
                 let point = dir.join(name);
                 fs::create_dir(&point)?;

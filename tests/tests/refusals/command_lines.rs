@@ -8,7 +8,7 @@ use super::{catalogue, shortened};
 
 #[test]
 fn wrong_command_lines_get_one_clear_error_and_their_exit_status() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         Volume::create(cluster, "db1", 1 << 20, &["s1", "s2"])?;
         let before = catalogue(cluster)?;
         let long = "a".repeat(64);

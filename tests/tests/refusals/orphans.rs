@@ -8,7 +8,7 @@ use stor_tests::{cluster, wait};
 
 #[test]
 fn pool_check_removes_what_it_is_told_to_and_says_what_it_could_not() -> anyhow::Result<()> {
-    cluster::with_one_controller(|cluster| {
+    cluster::with(|cluster| {
         let check = |words: &[&str]| cluster.storctl(&[&["pool", "check"], words].concat());
         let mut strays = Vec::new();
         for (node, name) in [("s1", "r1.data"), ("s1", "r2.data"), ("s2", "r3.data")] {

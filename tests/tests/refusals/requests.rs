@@ -338,7 +338,7 @@ fn ask(cluster: &Cluster, request: &Request) -> anyhow::Result<()> {
 
 #[test]
 fn wrong_requests_get_one_clear_error_and_change_nothing() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         Volume::create(cluster, "db1", 1 << 20, &["s1", "s2"])?;
         let before = catalogue(cluster)?;
         let requests = [bad_names(), bad_sizes(), bad_references(), bad_bodies()].concat_all();

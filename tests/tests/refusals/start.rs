@@ -27,7 +27,7 @@ fn ends_by_itself(cluster: &Cluster, name: &str) -> anyhow::Result<String> {
 
 #[test]
 fn a_daemon_whose_port_is_taken_says_so_and_starts_when_it_is_free() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         for name in ["s1", "c3"] {
             let port = cluster.port(name)?;
             cluster.kill(&[name])?;
@@ -62,7 +62,7 @@ fn controller(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
 
 #[test]
 fn a_controller_that_can_t_be_set_up_leaves_nothing_behind() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let dir = cluster.scratch().join("c9");
         let path = dir.display().to_string();
         let address = |index| format!("127.0.0.1:{}", cluster.spare_port(index));
@@ -224,7 +224,7 @@ fn a_satellite_s_name_is_looked_at_before_anything_is_made() -> anyhow::Result<(
 
 #[test]
 fn a_quickstart_goes_on_without_a_controller_that_is_damaged() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let history = {
             let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
             let medium = volume.attach_socket()?;
@@ -265,7 +265,7 @@ fn set_version(path: &Path, key: &str, version: u32) -> anyhow::Result<String> {
 
 #[test]
 fn data_of_a_newer_version_is_refused_and_left_alone() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let history = volume.fill(&medium, 512)?;
@@ -348,7 +348,7 @@ fn spoil(path: &Path) -> anyhow::Result<Vec<u8>> {
 /// The others go on without it, and it is back when its files are.
 #[test]
 fn a_controller_with_a_damaged_log_says_so_and_does_not_run() -> anyhow::Result<()> {
-    cluster::with(|cluster| {
+    cluster::with_three_controllers(|cluster| {
         // Ended in order, so that all of the log is in its own file.
         let pid = cluster.pid("c3").context("c3 does not run")?;
         process::signal(pid, Signal::TERM, &cluster.dir())?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use stor_api::objects::{RestoreSpec, Snapshot, SnapshotCopyState};
-use stor_tests::cluster::{CLIENT, Cluster};
+use stor_tests::cluster::{CLIENT, Cluster, Setup};
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
@@ -102,7 +102,7 @@ fn a_replica_that_was_away_gets_every_copy_it_missed() -> anyhow::Result<()> {
 #[test]
 fn whoever_dies_meanwhile_a_copy_made_anew_is_whole_or_does_not_count() -> anyhow::Result<()> {
     let name = "whoever_dies_meanwhile_a_copy_made_anew_is_whole_or_does_not_count";
-    super::with(name, |cluster| {
+    super::with_setup(name, Setup::THREE_CONTROLLERS, |cluster| {
         let volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Reconnect)?;
@@ -157,7 +157,7 @@ fn whoever_dies_meanwhile_a_copy_made_anew_is_whole_or_does_not_count() -> anyho
 #[test]
 fn copies_follow_a_replica_that_moves_and_the_last_one_does_not_vanish() -> anyhow::Result<()> {
     let name = "copies_follow_a_replica_that_moves_and_the_last_one_does_not_vanish";
-    super::with(name, |cluster| {
+    super::with_setup(name, Setup::THREE_CONTROLLERS, |cluster| {
         let volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
         ask(
             cluster,

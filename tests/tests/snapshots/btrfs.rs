@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use stor_api::objects::Snapshot;
-use stor_tests::cluster::{CLIENT, Cluster, POOL};
+use stor_tests::cluster::{CLIENT, Cluster, POOL, Setup};
 use stor_tests::medium::Medium;
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::{reflink, wait};
@@ -52,7 +52,7 @@ fn free(cluster: &Cluster, good: impl Fn(u64) -> bool) -> anyhow::Result<u64> {
 #[test]
 fn copies_on_btrfs_share_blocks_and_their_space_is_told() -> anyhow::Result<()> {
     let test = "copies_on_btrfs_share_blocks_and_their_space_is_told";
-    super::with_on(test, reflink::BTRFS, |cluster| {
+    super::with_on(test, Setup::ONE_CONTROLLER, reflink::BTRFS, |cluster| {
         let pool = cluster.run(cluster.client().pool(POOL, "s1"))?;
         ensure!(pool.snapshots == "reflink", "{pool:?}");
         let empty = pool.free_bytes;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use stor_api::client::Filter;
 use stor_api::objects::{RestoreSpec, SnapshotState};
-use stor_tests::cluster::{CLIENT, Cluster};
+use stor_tests::cluster::{CLIENT, Cluster, Setup};
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::wait;
 
@@ -30,7 +30,8 @@ fn over(cluster: &Cluster, name: &str, shown: bool) -> anyhow::Result<bool> {
 
 #[test]
 fn a_clone_is_made_or_not_there_whoever_dies() -> anyhow::Result<()> {
-    super::with("a_clone_is_made_or_not_there_whoever_dies", |cluster| {
+    let name = "a_clone_is_made_or_not_there_whoever_dies";
+    super::with_setup(name, Setup::THREE_CONTROLLERS, |cluster| {
         let volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
         let medium = volume.attach_socket()?;
         let history = volume.fill(&medium, 256)?;
@@ -76,7 +77,9 @@ fn a_clone_is_made_or_not_there_whoever_dies() -> anyhow::Result<()> {
 
 #[test]
 fn a_clone_that_has_no_place_is_undone() -> anyhow::Result<()> {
-    super::with("a_clone_that_has_no_place_is_undone", |cluster| {
+    // Still long enough for storctl to read the reason on a busy machine.
+    let setup = Setup::ONE_CONTROLLER.with_timeouts("failed-clone-retention=15");
+    super::with_setup("a_clone_that_has_no_place_is_undone", setup, |cluster| {
         let _volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
         let (status, _, why) = cluster.storctl(&[
             "volume",
@@ -111,7 +114,7 @@ fn a_clone_that_has_no_place_is_undone() -> anyhow::Result<()> {
         ensure!(status == 0, "{said}{why}");
         let (status, _, why) = cluster.storctl(&["volume", "create", "db1", "--from-volume", "db2"])?;
         ensure!(status == 4, "{status} {why}");
-        // What failed is shown for a minute, then it goes by itself.
+        // The failed clone is removed when its retention time is over.
         ensure!(
             !over(cluster, "wide", false)?,
             "there is a volume of five replicas"

@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use stor_api::objects::{SnapshotCopy, SnapshotState};
-use stor_tests::cluster::{CLIENT, Cluster};
+use stor_tests::cluster::{CLIENT, Cluster, Setup};
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{reflink, skip, wait};
@@ -20,7 +20,7 @@ fn where_blocks_can_not_be_shared_they_are_copied_behind_the_writes() -> anyhow:
         );
         return Ok(());
     }
-    let mut cluster = Cluster::start_prepared(|dir| {
+    let mut cluster = Cluster::start_prepared(Setup::ONE_CONTROLLER, |dir| {
         Cluster::prepare_points(dir)?;
         reflink::EXT4.mount(dir)
     })?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use stor_api::objects::{Snapshot, SnapshotCopyState, SnapshotState};
-use stor_tests::cluster::{CLIENT, CONTROLLERS, Cluster};
+use stor_tests::cluster::{CLIENT, CONTROLLERS, Cluster, Setup};
 use stor_tests::volume::{SIZE, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, wait};
@@ -13,8 +13,9 @@ use super::copies::{ask, decided, equal, nothing_leaks};
 
 #[test]
 fn whoever_dies_in_the_middle_a_snapshot_is_whole_or_not_there() -> anyhow::Result<()> {
-    super::with(
+    super::with_setup(
         "whoever_dies_in_the_middle_a_snapshot_is_whole_or_not_there",
+        Setup::THREE_CONTROLLERS,
         |cluster| {
             let volume = Volume::create(cluster, "db1", SIZE, &["s1", "s2"])?;
             let medium = volume.attach_socket()?;

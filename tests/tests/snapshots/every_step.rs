@@ -5,6 +5,9 @@
 //! once for each of these points. By default a point is
 //! tried in the first operation that passes it; `STOR_EVERY_STEP=1` tries every point of every node in every operation, and
 //! `STOR_EVERY_STEP=pool` in those only that have that word in their name.
+//!
+//! Each group of operations is a test with its own cluster. By default a test first runs the operations of the earlier
+//! groups undisturbed, to learn which points those groups try.
 
 mod operations;
 
@@ -16,7 +19,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use stor_api::client::Filter;
 use stor_api::objects::{SnapshotState, VolumeState};
-use stor_tests::cluster::{CLIENT, Cluster};
+use stor_tests::cluster::{CLIENT, Cluster, Setup};
 use stor_tests::history::History;
 use stor_tests::volume::Volume;
 use stor_tests::{reflink, skip, wait};
@@ -26,25 +29,57 @@ use super::copies::{equal, make, nothing_leaks};
 
 /// Of a volume, at first.
 const SIZE: u64 = 8 << 20;
+/// Blocks written to each volume.
+const SLOTS: usize = 512;
+/// The leader dies in every operation. A satellite that dies in an offline resync makes the controller back off.
+const SETUP: Setup = Setup::THREE_CONTROLLERS.with_timeouts("resync-backoff=2");
+
+/// A run of consecutive entries of [`OPERATIONS`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Group {
+    Volumes,
+    Snapshots,
+    Replicas,
+    NodesAndPools,
+}
 
 #[test]
-fn killed_at_any_step_an_operation_completes_or_is_undone() -> anyhow::Result<()> {
+fn a_killed_volume_operation_completes_or_is_undone() -> anyhow::Result<()> {
+    kill_at_every_step(Group::Volumes)
+}
+
+#[test]
+fn a_killed_snapshot_operation_completes_or_is_undone() -> anyhow::Result<()> {
+    kill_at_every_step(Group::Snapshots)
+}
+
+#[test]
+fn a_killed_resize_or_replica_operation_completes_or_is_undone() -> anyhow::Result<()> {
+    kill_at_every_step(Group::Replicas)
+}
+
+#[test]
+fn a_killed_node_or_pool_operation_completes_or_is_undone() -> anyhow::Result<()> {
+    kill_at_every_step(Group::NodesAndPools)
+}
+
+fn kill_at_every_step(group: Group) -> anyhow::Result<()> {
     if let Some(missing) = reflink::XFS.missing() {
-        skip::skipped("killed_at_any_step_an_operation_completes_or_is_undone", &missing);
+        skip::skipped(&format!("every step of the operations of {group:?}"), &missing);
         return Ok(());
     }
-    let cluster = Cluster::start_prepared(|dir| {
+    let cluster = Cluster::start_prepared(SETUP, |dir| {
         Cluster::prepare_points(dir)?;
         reflink::XFS.mount(dir)
     })?;
-    let done = all(&cluster).and_then(|()| cluster.leaves_nothing());
+    let done = run_group(&cluster, group).and_then(|()| cluster.leaves_nothing());
     if done.is_err() {
         cluster.keep_logs();
     }
     done
 }
 
-fn all(cluster: &Cluster) -> anyhow::Result<()> {
+fn run_group(cluster: &Cluster, group: Group) -> anyhow::Result<()> {
     let every = std::env::var("STOR_EVERY_STEP").ok();
     let only = every.as_deref().filter(|word| *word != "1");
     let every = every.is_some();
@@ -53,10 +88,20 @@ fn all(cluster: &Cluster) -> anyhow::Result<()> {
     // `v` begins on the same nodes.
     Volume::create(cluster, "v", SIZE, &["s1", "s2"])?;
     run(cluster, GONE)?;
-    let held = fill(base)?;
+    let held = base.fill_and_detach(SLOTS)?;
     make(cluster, "base", "kept")?;
     let mut tried = BTreeSet::new();
-    let asked = |operation: &&Operation| only.is_none_or(|word| operation.name.contains(word));
+    for operation in OPERATIONS
+        .iter()
+        .filter(|operation| !every && operation.group < group)
+    {
+        let passed = round(cluster, operation, &held, Death::None)
+            .with_context(|| format!("{}, undisturbed", operation.name))?;
+        tried.extend(passed.into_iter().map(|(_, point)| point));
+    }
+    let asked = |operation: &&Operation| {
+        operation.group == group && only.is_none_or(|word| operation.name.contains(word))
+    };
     for operation in OPERATIONS.iter().filter(asked) {
         let begun = Instant::now();
         let round = |death| round(cluster, operation, &held, death);
@@ -88,6 +133,11 @@ fn all(cluster: &Cluster) -> anyhow::Result<()> {
                 .leaves_nothing()
                 .with_context(|| operation.name.to_owned())?;
         }
+    }
+    // Only the last group has seen the points of all operations.
+    if group != Group::NodesAndPools {
+        cluster.wait_healthy()?;
+        return nothing_leaks(cluster);
     }
     ensure!(tried.len() >= 18 || every, "{tried:?}");
     let held = kept(cluster, &base, held)?;
@@ -124,14 +174,7 @@ fn kept(cluster: &Cluster, base: &Volume<'_>, mut held: History) -> anyhow::Resu
     Ok(held)
 }
 
-/// Writes the same into every volume.
-fn fill(volume: Volume<'_>) -> anyhow::Result<History> {
-    let held = volume.fill(&volume.attach_socket()?, 512)?;
-    volume.detach(CLIENT)?;
-    Ok(held)
-}
-
-/// Every copy of every volume and snapshot holds what [`fill`] wrote; `v` zeroes, unless it was `filled`.
+/// Every copy of every volume and snapshot holds what was written; `v` zeroes, unless it was `filled`.
 fn all_hold(cluster: &Cluster, held: &History, filled: bool) -> anyhow::Result<()> {
     let (blank, all) = (History::new(0, held.slots().count()), Filter::default());
     for shown in cluster.run(cluster.client().volumes(&all))? {
@@ -176,7 +219,7 @@ fn round(
     for command in operation.prepare {
         run(cluster, command)?;
         if *command == NEW {
-            fill(Volume::of(cluster, "v"))?;
+            Volume::of(cluster, "v").fill_and_detach(SLOTS)?;
         }
     }
     cluster.points_passed()?;

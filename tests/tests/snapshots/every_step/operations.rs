@@ -11,7 +11,7 @@ use stor_api::objects::{
 };
 use stor_tests::cluster::Cluster;
 
-use super::SIZE;
+use super::{Group, SIZE};
 use crate::snapshots::copies::{self, files};
 
 /// What is wrong with a look at the cluster, while it is not what it should be.
@@ -20,6 +20,8 @@ pub(super) type Look = Result<(), String>;
 /// What is killed at each of its steps.
 pub(super) struct Operation {
     pub(super) name: &'static str,
+    /// The test that kills it.
+    pub(super) group: Group,
     /// What it needs, made and waited for.
     pub(super) prepare: &'static [&'static [&'static str]],
     /// Begins it; nobody waits.
@@ -83,6 +85,7 @@ pub(super) fn run(cluster: &Cluster, command: &[&str]) -> anyhow::Result<()> {
 pub(super) const OPERATIONS: [Operation; 20] = [
     Operation {
         name: "create",
+        group: Group::Volumes,
         prepare: &[],
         run: &[
             "volume",
@@ -100,6 +103,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "delete",
+        group: Group::Volumes,
         prepare: &[NEW],
         run: &["volume", "delete", "v", "--yes", "--no-wait"],
         over: |cluster| is_gone(cluster, "v"),
@@ -107,6 +111,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "attach",
+        group: Group::Volumes,
         prepare: &[NEW],
         run: &["volume", "attach", "v", "--node", "k1", "--no-wait"],
         over: |cluster| is_attached(cluster, true),
@@ -114,6 +119,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "detach",
+        group: Group::Volumes,
         prepare: &[NEW, &["volume", "attach", "v", "--node", "k1"]],
         run: &["volume", "detach", "v", "--node", "k1", "--no-wait"],
         over: |cluster| is_attached(cluster, false),
@@ -121,6 +127,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "snapshot",
+        group: Group::Snapshots,
         prepare: &[],
         run: &["snapshot", "create", "base@s", "--no-wait"],
         over: |cluster| is_decided(cluster, "base", "s"),
@@ -128,6 +135,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "delete a snapshot",
+        group: Group::Snapshots,
         prepare: &[&["snapshot", "create", "base@s"]],
         run: &["snapshot", "delete", "base@s", "--yes", "--no-wait"],
         over: |cluster| has_only(cluster, "base", "kept"),
@@ -135,6 +143,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "restore",
+        group: Group::Snapshots,
         prepare: &[],
         run: &[
             "volume",
@@ -149,6 +158,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "roll back",
+        group: Group::Snapshots,
         prepare: &[],
         run: &["snapshot", "rollback", "base@kept", "--yes", "--no-wait"],
         over: |cluster| is_well(cluster, "base", SIZE),
@@ -156,6 +166,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "clone",
+        group: Group::Snapshots,
         prepare: &[],
         run: &["volume", "create", "c", "--from-volume", "base", "--no-wait"],
         over: is_cloned,
@@ -163,6 +174,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "grow",
+        group: Group::Replicas,
         prepare: &[NEW],
         // So far that its dirty map needs a further page.
         run: &["volume", "resize", "v", "33Gi", "--no-wait"],
@@ -171,6 +183,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "grow in use",
+        group: Group::Replicas,
         prepare: &[NEW, &["volume", "attach", "v", "--node", "k1"]],
         run: &["volume", "resize", "v", "16Mi", "--no-wait"],
         over: |cluster| {
@@ -182,6 +195,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "move, and copy a snapshot anew",
+        group: Group::Replicas,
         prepare: &[NEW, &["snapshot", "create", "v@s"], FREE],
         run: &["replica", "move", "v", "--from", "s1", "--to", "s3", "--no-wait"],
         over: |cluster| {
@@ -192,6 +206,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "snapshots of two volumes",
+        group: Group::Replicas,
         prepare: &[NEW],
         run: &["snapshot", "create", "base@s", "v@s", "--no-wait"],
         over: |cluster| {
@@ -203,6 +218,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "add a replica",
+        group: Group::Replicas,
         prepare: &[NEW, FREE],
         run: &["replica", "add", "v", "--node", "s3", "--no-wait"],
         over: |cluster| is_on(cluster, "v", &["s1", "s2", "s3"]),
@@ -210,6 +226,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "remove a replica",
+        group: Group::Replicas,
         prepare: &[NEW, FREE, &["replica", "add", "v", "--node", "s3"]],
         run: &["replica", "remove", "v", "--node", "s1", "--yes", "--no-wait"],
         over: |cluster| is_on(cluster, "v", &["s2", "s3"]),
@@ -217,6 +234,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "scrub",
+        group: Group::Replicas,
         prepare: &[NEW],
         run: &["volume", "scrub", "v"],
         over: is_scrubbed,
@@ -224,6 +242,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "drain",
+        group: Group::NodesAndPools,
         prepare: &[
             NEW,
             &[
@@ -245,6 +264,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "replace what was on a lost node",
+        group: Group::NodesAndPools,
         prepare: &[
             NEW,
             FREE,
@@ -257,6 +277,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "create a pool",
+        group: Group::NodesAndPools,
         prepare: &[],
         run: &[
             "pool",
@@ -273,6 +294,7 @@ pub(super) const OPERATIONS: [Operation; 20] = [
     },
     Operation {
         name: "delete a pool",
+        group: Group::NodesAndPools,
         prepare: &[&["pool", "create", "more", "--node", "s3", "--dir", DIR]],
         run: NO_POOL,
         over: |cluster| has_pool(cluster, false),
