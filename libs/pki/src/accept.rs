@@ -17,8 +17,9 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::server::Connected;
 
+use crate::peer_identity::Caller;
 use crate::preauth_limit::{Crowd, Place};
-use crate::{Caller, Trust};
+use crate::tls::Trust;
 
 /// For a handshake; on a LAN it takes a few milliseconds. Longer than a busy machine needs.
 const HANDSHAKE: Duration = Duration::from_secs(5);

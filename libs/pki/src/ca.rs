@@ -14,7 +14,9 @@ use rustls::pki_types::{CertificateDer, IpAddr as PkiIp, ServerName};
 use thiserror::Error;
 use time::OffsetDateTime;
 
-use crate::{Identity, Pin, PublicKey, Role};
+use crate::identity::{Identity, Role};
+use crate::public_key::PublicKey;
+use crate::token::Pin;
 
 /// How long a certificate of a program is good. It is renewed when a third of that is over.
 pub(crate) const LIFETIME: Duration = Duration::from_hours(365 * 24);
@@ -97,7 +99,7 @@ impl Authority {
 
     /// The same for people and other programs.
     pub fn certificate_pem(&self) -> String {
-        crate::certificate_pem(&self.certificate)
+        certificate_pem(&self.certificate)
     }
 
     /// Its fingerprint, for tokens.
@@ -200,4 +202,14 @@ fn serial() -> Result<SerialNumber, AuthorityError> {
     let mut bytes = crate::token::random::<16>().ok_or(rcgen::Error::RingUnspecified)?;
     bytes[0] &= 0x7f;
     Ok(SerialNumber::from_slice(&bytes))
+}
+
+/// A certificate as text.
+pub fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
+    pem("CERTIFICATE", certificate)
+}
+
+pub(crate) fn pem(label: &str, der: &[u8]) -> String {
+    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    pem::encode_config(&pem::Pem::new(label, der), config)
 }

@@ -17,8 +17,10 @@ use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
-use crate::tls::{self, Whom};
-use crate::{Identity, Pin, Role, Trust, TrustError};
+use crate::credentials::TrustError;
+use crate::identity::{Identity, Role};
+use crate::tls::{self, Trust, Whom};
+use crate::token::Pin;
 
 /// A connection that is silent for so long is asked whether it is still there.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);

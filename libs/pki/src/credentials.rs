@@ -4,57 +4,25 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use thiserror::Error;
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::ca::{EARLIER, LIFETIME};
-use crate::{
-    Authority, AuthorityError, Believed, Identity, KeyId, Revoked, SecretFileError, read_secret, write_secret,
-};
+use crate::ca::{Authority, AuthorityError, EARLIER, LIFETIME, pem};
+use crate::identity::Identity;
+use crate::public_key::PublicKey;
+use crate::revocation::Revoked;
+use crate::secret_file::{SecretFileError, read as read_secret, write as write_secret};
+use crate::trust_bundle::Believed;
 
 /// What the file names beside keys and certificates.
 const BRIDGE: &str = "STOR BRIDGE";
 const REVOKED: &str = "STOR REVOKED KEYS";
-/// Bytes of a public key: a point of P-256, uncompressed.
-const POINT: usize = 65;
 /// At most between looks whether a certificate is to be renewed. Before a machine's clock is set it may be years off, and nobody takes
 /// what was issued by it.
 const LOOK: Duration = Duration::from_mins(1);
-
-/// The public half of a program's key.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PublicKey([u8; POINT]);
-
-impl PublicKey {
-    /// From a message.
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let point: [u8; POINT] = bytes.try_into().ok()?;
-        (point.first() == Some(&4)).then_some(Self(point))
-    }
-
-    /// For a message.
-    pub fn to_bytes(&self) -> Vec<u8> {
-        self.0.to_vec()
-    }
-
-    /// As certificates name it.
-    pub fn id(&self) -> KeyId {
-        KeyId::of(&self.subject_public_key_info())
-    }
-}
-
-impl PublicKeyData for PublicKey {
-    fn der_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &PKCS_ECDSA_P256_SHA256
-    }
-}
 
 /// The key of a program that has no certificate yet.
 pub struct PrivateKey(KeyPair);
@@ -108,6 +76,17 @@ pub enum CredentialsError {
     /// No certificate.
     #[error(transparent)]
     Issue(#[from] AuthorityError),
+}
+
+/// Credentials that can't be used.
+#[derive(Debug, Error)]
+pub enum TrustError {
+    /// Key, certificate and authorities do not fit together.
+    #[error("the key and certificate can't be used: {0}")]
+    Tls(#[from] rustls::Error),
+    /// No client can be checked.
+    #[error("the authorities' certificates can't be used: {0}")]
+    Roots(#[from] rustls::client::VerifierBuilderError),
 }
 
 /// See the module.
@@ -291,19 +270,9 @@ fn end(certificate: &CertificateDer<'_>) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
 }
 
-/// A certificate as text.
-pub fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
-    pem("CERTIFICATE", certificate)
-}
-
 /// From [`certificate_pem`].
 pub fn certificate_from_pem(text: &str) -> Option<CertificateDer<'static>> {
     CertificateDer::from_pem_slice(text.as_bytes()).ok()
-}
-
-pub(crate) fn pem(label: &str, der: &[u8]) -> String {
-    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    pem::encode_config(&pem::Pem::new(label, der), config)
 }
 
 #[cfg(test)]

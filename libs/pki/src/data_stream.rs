@@ -7,7 +7,8 @@ use std::net::TcpStream;
 
 use rustls::{ClientConnection, StreamOwned};
 
-use crate::{Trust, Wire, data_name};
+use crate::data_tls::{Wire, data_name};
+use crate::tls::Trust;
 
 /// A data connection for somebody who may block: one question after the other.
 pub struct DataStream(Kind);

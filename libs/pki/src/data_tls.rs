@@ -18,9 +18,10 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig, version};
 
+use crate::credentials::{Credentials, TrustError};
+use crate::identity::{Identity, Role};
 use crate::peer_identity::identity_of;
 use crate::verifier::Direct;
-use crate::{Credentials, Identity, Role, Trust, TrustError};
 
 /// What the two ends of a data connection speak after the handshake, as ALPN names it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -94,6 +95,18 @@ impl DataSettings {
         client.resumption = Resumption::disabled();
         Ok(Self { server, client })
     }
+
+    pub(crate) fn server(&self, plain: bool) -> Arc<ServerConfig> {
+        let mut config = self.server.clone();
+        config.alpn_protocols = Wire::offered(plain);
+        Arc::new(config)
+    }
+
+    pub(crate) fn client(&self, plain: bool) -> Arc<ClientConfig> {
+        let mut config = self.client.clone();
+        config.alpn_protocols = Wire::offered(plain);
+        Arc::new(config)
+    }
 }
 
 /// AES with a key of 128 bits takes a quarter less than with one of 256, and is as far out of reach. X25519 takes a fraction
@@ -105,22 +118,6 @@ fn fastest(mut provider: CryptoProvider) -> CryptoProvider {
         .cipher_suites
         .sort_by_key(|suite| is_slower(suite.suite()));
     provider
-}
-
-impl Trust {
-    /// For a data connection that comes in; `plain`: it need not be encrypted.
-    pub fn data_server(&self, plain: bool) -> Arc<ServerConfig> {
-        let mut config = self.now().data.server.clone();
-        config.alpn_protocols = Wire::offered(plain);
-        Arc::new(config)
-    }
-
-    /// For one that goes out, to a name of [`data_name`].
-    pub fn data_client(&self, plain: bool) -> Arc<ClientConfig> {
-        let mut config = self.now().data.client.clone();
-        config.alpn_protocols = Wire::offered(plain);
-        Arc::new(config)
-    }
 }
 
 /// What the certificate of a node has to say for a data connection to it.
@@ -139,7 +136,7 @@ mod tests {
     use rustls::{ClientConnection, ServerConnection};
 
     use super::*;
-    use crate::Authority;
+    use crate::{Authority, Trust};
 
     #[test]
     fn the_cheapest_sums_are_done() {

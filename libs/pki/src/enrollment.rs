@@ -11,10 +11,13 @@ use tokio::time::{Instant, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::{
-    Authority, AuthorityError, Believed, Connector, Credentials, CredentialsError, Identity, JoinToken,
-    PrivateKey, Role, Trust, TrustError,
-};
+use crate::ca::{Authority, AuthorityError};
+use crate::connect::Connector;
+use crate::credentials::{Credentials, CredentialsError, PrivateKey, TrustError};
+use crate::identity::{Identity, Role};
+use crate::tls::Trust;
+use crate::token::JoinToken;
+use crate::trust_bundle::Believed;
 
 /// For one controller to take the connection.
 const CONNECT: Duration = Duration::from_secs(2);

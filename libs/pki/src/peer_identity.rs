@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use rustls::pki_types::CertificateDer;
 use tonic::{Request, Status};
 
-use crate::{Identity, Role};
+use crate::identity::{Identity, Role};
 
 /// Names a key: BLAKE3 of its public half, as certificates have it (SubjectPublicKeyInfo), hexadecimal.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -12,35 +12,26 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
     version,
 };
-use thiserror::Error;
 
+use crate::credentials::{Credentials, TrustError};
 use crate::data_tls::DataSettings;
+use crate::identity::Role;
+use crate::token::Pin;
+use crate::trust_bundle::Believed;
 use crate::verifier::Direct;
-use crate::{Believed, Credentials, Pin, Role};
 
 /// HTTP/2, which gRPC speaks.
 const PROTOCOLS: &[&[u8]] = &[b"h2"];
 /// HTTP/1.1, which the REST API speaks.
 const HTTP1: &[u8] = b"http/1.1";
 
-/// Credentials that can't be used.
-#[derive(Debug, Error)]
-pub enum TrustError {
-    /// Key, certificate and authorities do not fit together.
-    #[error("the key and certificate can't be used: {0}")]
-    Tls(#[from] rustls::Error),
-    /// No client can be checked.
-    #[error("the authorities' certificates can't be used: {0}")]
-    Roots(#[from] rustls::client::VerifierBuilderError),
-}
-
 #[derive(Debug)]
-pub(crate) struct Settings {
+struct Settings {
     credentials: Credentials,
     server: Arc<ServerConfig>,
     api: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    pub(crate) data: DataSettings,
+    data: DataSettings,
 }
 
 /// See the module. Cheap to clone; all clones change together.
@@ -88,7 +79,17 @@ impl Trust {
         Arc::clone(&self.now().client)
     }
 
-    pub(crate) fn now(&self) -> Arc<Settings> {
+    /// For a data connection that comes in; `plain`: it need not be encrypted.
+    pub fn data_server(&self, plain: bool) -> Arc<ServerConfig> {
+        self.now().data.server(plain)
+    }
+
+    /// For one that goes out, to a name of [`data_name`](crate::data_tls::data_name).
+    pub fn data_client(&self, plain: bool) -> Arc<ClientConfig> {
+        self.now().data.client(plain)
+    }
+
+    fn now(&self) -> Arc<Settings> {
         Arc::clone(&self.settings.read().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use crate::Revoked;
 use crate::peer_identity::identity_of;
+use crate::revocation::Revoked;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
