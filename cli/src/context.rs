@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use stor_api::client::{Client, Options, Wish, default_url};
 use stor_api::objects::Plan;
 
-use crate::args::Global;
 use crate::error::Failure;
+use crate::global_options::Global;
 use crate::output::Output;
 
 /// One call to the API never takes longer, however long the command may wait for what the call began.

@@ -8,10 +8,13 @@ use std::process::ExitCode;
 use clap::CommandFactory as _;
 
 mod args;
-pub(crate) mod commands;
+mod commands;
 mod context;
+mod duration;
 mod error;
+mod global_options;
 mod output;
+mod parse;
 mod quickstart;
 mod wait;
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::args::Format;
 use crate::context::Context;
+use crate::duration::seconds;
 use crate::error::{Exit, Failure};
-use crate::output::note;
+use crate::output::{Format, note};
 
 /// Time between the first two looks; grows up to [`LONGEST_PAUSE`]. Short, because creating and attaching
 /// take a few tens of milliseconds.
@@ -58,17 +58,6 @@ pub(crate) async fn until<T>(
         }
         tokio::time::sleep(pause.min(left)).await;
         pause = (pause * 3 / 2).min(LONGEST_PAUSE);
-    }
-}
-
-/// A time for people.
-pub(crate) fn seconds(time: Duration) -> String {
-    if time < Duration::from_secs(1) {
-        format!("{} ms", time.as_millis())
-    } else if time.subsec_millis() == 0 {
-        format!("{} s", time.as_secs())
-    } else {
-        format!("{:.1} s", time.as_secs_f64())
     }
 }
 

@@ -4,12 +4,12 @@ use clap::Subcommand;
 use stor_api::client::Wish;
 use stor_api::objects::{Class, ClassSpec};
 
-use crate::args;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::table::{Column, Fields, Table};
 use crate::output::{Done, confirm};
+use crate::parse;
 
 /// Verbs.
 #[derive(Debug, Subcommand)]
@@ -17,25 +17,25 @@ pub(crate) enum ClassVerb {
     /// Make a template for volumes
     Create {
         /// Its name
-        #[arg(value_parser = args::class_name)]
+        #[arg(value_parser = parse::class_name)]
         name: String,
         /// Copies of each volume [default: 2]
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
         replicas: Option<u8>,
         /// Pool to carve from [default: any]
-        #[arg(long, add = completion::pools(), value_parser = args::existing)]
+        #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Option<String>,
         /// Tag the pool must have; repeatable
-        #[arg(long, value_parser = args::tag)]
+        #[arg(long, value_parser = parse::tag)]
         tag: Vec<String>,
         /// How devices are reached: fuse or socket [default: the best the node has]
         #[arg(long, value_parser = ["ublk", "nbd", "fuse", "socket"])]
         transport: Option<String>,
         /// Node property, such as zone, that must differ between replicas
-        #[arg(long, value_name = "PROPERTY", value_parser = args::property_key)]
+        #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
         spread: Option<String>,
         /// Node property that must be the same for all replicas
-        #[arg(long, value_name = "PROPERTY", value_parser = args::property_key)]
+        #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
         together: Option<String>,
         /// Days between scrubs of its volumes; 0: none but those asked for [default: as the cluster does]
         #[arg(long, value_name = "DAYS")]
@@ -46,13 +46,13 @@ pub(crate) enum ClassVerb {
     /// Everything about one class
     Describe {
         /// Its name
-        #[arg(add = completion::classes(), value_parser = args::existing)]
+        #[arg(add = completion::classes(), value_parser = parse::existing)]
         name: String,
     },
     /// Take a class away; its volumes stay as they are
     Delete {
         /// Its name
-        #[arg(add = completion::classes(), value_parser = args::existing)]
+        #[arg(add = completion::classes(), value_parser = parse::existing)]
         name: String,
     },
 }

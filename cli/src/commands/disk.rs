@@ -5,11 +5,11 @@ use stor_api::client::Filter;
 use stor_api::objects::Disk;
 use stor_api::size;
 
-use crate::args;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::table::{Cell, Column, Table, Tone};
+use crate::parse;
 
 /// Verbs.
 #[derive(Debug, Subcommand)]
@@ -17,7 +17,7 @@ pub(crate) enum DiskVerb {
     /// Block devices, and why one can't become a pool
     List {
         /// Only this node's
-        #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
     },
 }

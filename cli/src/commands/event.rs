@@ -3,11 +3,10 @@
 use clap::Subcommand;
 use stor_api::objects::{Event, Severity};
 
-use crate::args::Format;
 use crate::context::Context;
 use crate::error::Failure;
-use crate::output::print;
 use crate::output::table::{Cell, Column, Table, Tone};
+use crate::output::{Format, print};
 
 /// Verbs.
 #[derive(Debug, Subcommand)]

@@ -4,12 +4,12 @@ use clap::{Args, Subcommand};
 use stor_api::client::{Client, Filter, Wish};
 use stor_api::objects::{Replica, ReplicaSpec, ReplicaState, Volume};
 
-use crate::args;
 use crate::commands::completion;
 use crate::commands::volume::{replica_table, volume_and_replicas};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::confirm;
+use crate::parse;
 use crate::wait::{self, Look};
 
 /// Verbs.
@@ -18,28 +18,28 @@ pub(crate) enum ReplicaVerb {
     /// Replicas of one volume or of all, with how far they are
     List {
         /// Only of this volume
-        #[arg(add = completion::volumes(), value_parser = args::existing)]
+        #[arg(add = completion::volumes(), value_parser = parse::existing)]
         volume: Option<String>,
         /// Only those on this node
-        #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
     },
     /// Give a volume one more replica; it may be in use
     Add {
         /// The volume
-        #[arg(add = completion::volumes(), value_parser = args::existing)]
+        #[arg(add = completion::volumes(), value_parser = parse::existing)]
         volume: String,
         /// On this node [default: chosen by the volume's rules]
-        #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
         /// In this pool [default: the volume's]
-        #[arg(long, add = completion::pools(), value_parser = args::existing)]
+        #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Option<String>,
     },
     /// Take a replica away; it goes when nothing is lost by it
     Remove {
         /// The volume
-        #[arg(add = completion::volumes(), value_parser = args::existing)]
+        #[arg(add = completion::volumes(), value_parser = parse::existing)]
         volume: String,
         #[command(flatten)]
         which: Which,
@@ -50,16 +50,16 @@ pub(crate) enum ReplicaVerb {
     /// Move a replica to another node or pool: a new one is made, and the old one goes when that is in sync
     Move {
         /// The volume
-        #[arg(add = completion::volumes(), value_parser = args::existing)]
+        #[arg(add = completion::volumes(), value_parser = parse::existing)]
         volume: String,
         /// Node of the replica that moves
-        #[arg(long, value_name = "NODE", add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, value_name = "NODE", add = completion::nodes(), value_parser = parse::existing)]
         from: String,
         /// Node it moves to [default: chosen by the volume's rules]
-        #[arg(long, value_name = "NODE", add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, value_name = "NODE", add = completion::nodes(), value_parser = parse::existing)]
         to: Option<String>,
         /// Pool it moves to [default: the volume's]
-        #[arg(long, add = completion::pools(), value_parser = args::existing)]
+        #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Option<String>,
     },
 }
@@ -69,7 +69,7 @@ pub(crate) enum ReplicaVerb {
 #[group(required = true, multiple = false)]
 pub(crate) struct Which {
     /// The one on this node
-    #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+    #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
     node: Option<String>,
     /// The one of this number, as `storctl volume describe` shows it
     #[arg(long)]

@@ -8,7 +8,6 @@ use stor_api::objects::{
 };
 use stor_api::size;
 
-use crate::args;
 use crate::commands::completion;
 use crate::commands::event::short_time;
 use crate::commands::volume;
@@ -16,6 +15,7 @@ use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::table::{Column, Fields, Table};
 use crate::output::{Done, confirm, width};
+use crate::parse;
 use crate::wait::{self, Look};
 
 /// `VOLUME@NAME`.
@@ -43,7 +43,7 @@ pub(crate) enum SnapshotVerb {
     /// All snapshots
     List {
         /// Only those of this volume
-        #[arg(long, add = completion::volumes(), value_parser = args::existing)]
+        #[arg(long, add = completion::volumes(), value_parser = parse::existing)]
         volume: Option<String>,
     },
     /// Everything about one snapshot: its copies and the space they take

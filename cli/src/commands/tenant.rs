@@ -7,13 +7,13 @@ use stor_api::client::Wish;
 use stor_api::objects::{Tenant, TenantChange, TenantSpec, TokenRole, TokenSpec};
 use stor_api::size;
 
-use crate::args;
 use crate::commands::completion;
 use crate::commands::token;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::table::{Column, Table};
 use crate::output::{Done, confirm};
+use crate::parse;
 
 /// Verbs.
 #[derive(Debug, Subcommand)]
@@ -21,10 +21,10 @@ pub(crate) enum TenantVerb {
     /// Make a tenant: it sees and uses nothing but what is its own
     Create {
         /// Its name
-        #[arg(value_parser = args::tenant_name)]
+        #[arg(value_parser = parse::tenant_name)]
         name: String,
         /// A pool its volumes may lie in; repeatable [default: all]
-        #[arg(long, add = completion::pools(), value_parser = args::existing)]
+        #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Vec<String>,
         /// What all its volumes may have together, each counted once: 10Ti
         #[arg(long, value_name = "SIZE", value_parser = limit)]
@@ -41,17 +41,17 @@ pub(crate) enum TenantVerb {
     /// Everything about one tenant
     Describe {
         /// Its name
-        #[arg(add = completion::tenants(), value_parser = args::existing)]
+        #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
     },
     /// Change what a tenant may have; what it has stays
     #[command(group = clap::ArgGroup::new("what").args(["pool", "all_pools", "quota", "volumes", "snapshots"]).required(true).multiple(true))]
     Set {
         /// Its name
-        #[arg(add = completion::tenants(), value_parser = args::existing)]
+        #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
         /// A pool that new volumes may lie in, instead of those before; repeatable
-        #[arg(long, add = completion::pools(), value_parser = args::existing)]
+        #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Vec<String>,
         /// New volumes may lie in any pool
         #[arg(long, conflicts_with = "pool")]
@@ -69,16 +69,16 @@ pub(crate) enum TenantVerb {
     /// Forget a tenant that has no volumes, snapshots and nodes; its tokens end
     Delete {
         /// Its name
-        #[arg(add = completion::tenants(), value_parser = args::existing)]
+        #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
     },
     /// Make a token with which a tenant uses the API, and print it: it is shown only now
     Token {
         /// The tenant
-        #[arg(add = completion::tenants(), value_parser = args::existing)]
+        #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
         /// Name of the token [default: the tenant's]
-        #[arg(long, value_name = "TOKEN", value_parser = args::token_name)]
+        #[arg(long, value_name = "TOKEN", value_parser = parse::token_name)]
         called: Option<String>,
         /// Days until it ends to be good [default: until it is deleted]
         #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=3650))]
@@ -90,7 +90,7 @@ pub(crate) enum TenantVerb {
     /// Make the token with which all diskless nodes of a tenant join the cluster; the one before ends
     JoinToken {
         /// The tenant
-        #[arg(add = completion::tenants(), value_parser = args::existing)]
+        #[arg(add = completion::tenants(), value_parser = parse::existing)]
         name: String,
     },
 }

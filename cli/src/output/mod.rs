@@ -1,15 +1,17 @@
 //! Standard output: a table for people or one document for programs, never both.
 
+mod failure;
 pub(super) mod table;
 
 use std::io::{IsTerminal as _, Write as _};
 
+use clap::ValueEnum;
 use serde::Serialize;
 use stor_api::objects::{Page, Plan, Tombstone};
 
-use crate::args::Format;
-use crate::error::{Failure, placement_table};
-use crate::output::table::Table;
+use crate::error::Failure;
+use failure::placement_table;
+use table::Table;
 
 /// Steps of a plan that are shown before they are done.
 const SHOWN: usize = 20;
@@ -48,6 +50,17 @@ impl<'a> Done<'a> {
             ..self
         }
     }
+}
+
+/// How answers are printed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    /// For people.
+    Table,
+    /// One JSON document.
+    Json,
+    /// One YAML document.
+    Yaml,
 }
 
 /// Where and how answers are printed.

@@ -22,8 +22,8 @@ use std::time::Duration;
 use clap::Args;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::args::Global;
 use crate::error::{Exit, Failure};
+use crate::global_options::Global;
 use crate::output::{Output, note};
 
 mod cluster;

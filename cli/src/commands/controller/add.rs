@@ -9,16 +9,17 @@ use serde::{Deserialize, Serialize};
 use stor_api::objects::{Controller, ControllerRole, JoinTokenSpec, MemberRole, Plan};
 
 use super::subprocess::{self, Here};
-use crate::args;
 use crate::context::Context;
+use crate::duration;
 use crate::error::{Exit, Failure};
+use crate::parse;
 use crate::wait::{self, Look};
 
 /// Of `controller add`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AddArgs {
     /// Its name
-    #[arg(value_parser = args::controller_name)]
+    #[arg(value_parser = parse::controller_name)]
     name: String,
     #[command(flatten)]
     here: Here,
@@ -79,7 +80,7 @@ pub(super) async fn add(context: &Context, args: AddArgs) -> Result<(), Failure>
         .deadline
         .saturating_duration_since(std::time::Instant::now());
     tokio::time::timeout(left, joining).await.map_err(|_| {
-        let waited = wait::seconds(context.timeout);
+        let waited = duration::seconds(context.timeout);
         Failure::new(
             Exit::TimedOut,
             format!("controller {name} was not taken in after {waited}"),

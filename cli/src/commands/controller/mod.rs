@@ -4,13 +4,13 @@ use clap::Subcommand;
 use stor_api::client::Wish;
 use stor_api::objects::{Controller, ControllerRole, MemberRole};
 
-use crate::args;
 use crate::commands::completion;
 use crate::commands::join_token;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::table::{Cell, Column, Table, Tone};
 use crate::output::{Done, confirm};
+use crate::parse;
 use crate::wait::{self, Look};
 
 mod add;
@@ -30,13 +30,13 @@ pub(crate) enum ControllerVerb {
     /// Take a controller out of the cluster
     Remove {
         /// Its name
-        #[arg(add = completion::controllers(), value_parser = args::existing)]
+        #[arg(add = completion::controllers(), value_parser = parse::existing)]
         name: String,
     },
     /// Make another controller the leader
     TransferLeader {
         /// Its name
-        #[arg(add = completion::controllers(), value_parser = args::existing)]
+        #[arg(add = completion::controllers(), value_parser = parse::existing)]
         name: String,
     },
     /// Compare the catalogue with what the nodes hold, and say what to do about each difference
@@ -46,7 +46,7 @@ pub(crate) enum ControllerVerb {
     /// Make a token with which a new controller can join the cluster, once
     Token {
         /// The name it will have
-        #[arg(value_parser = args::controller_name)]
+        #[arg(value_parser = parse::controller_name)]
         name: String,
     },
     /// Write a backup of the catalogue: of what there is, not of the volumes' data

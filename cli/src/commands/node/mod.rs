@@ -10,14 +10,14 @@ use stor_api::objects::{
     JoinTokenSpec, MemberRole, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec, NodeState,
 };
 
-use crate::args::{self, Format};
 use crate::commands::completion;
 use crate::commands::join_token;
 use crate::commands::volume::{left_behind, tombstones};
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
-use crate::output::{Done, width};
+use crate::output::{Done, Format, width};
+use crate::parse;
 
 /// Verbs.
 #[derive(Debug, Subcommand)]
@@ -25,7 +25,7 @@ pub(crate) enum NodeVerb {
     /// Register a node and print the line to run there
     Create {
         /// Its name
-        #[arg(value_parser = args::node_name)]
+        #[arg(value_parser = parse::node_name)]
         name: String,
         /// Host name or IP address under which the other nodes reach it
         address: String,
@@ -33,10 +33,10 @@ pub(crate) enum NodeVerb {
         #[arg(long)]
         diskless: bool,
         /// Property for placement, such as zone=a; repeatable
-        #[arg(long, value_name = "KEY=VALUE", value_parser = args::property)]
+        #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property)]
         property: Vec<(String, String)>,
         /// Of a diskless node: whose it is [default: the cluster's own]
-        #[arg(long, add = completion::tenants(), value_parser = args::existing, requires = "diskless")]
+        #[arg(long, add = completion::tenants(), value_parser = parse::existing, requires = "diskless")]
         tenant: Option<String>,
     },
     /// All nodes
@@ -44,46 +44,46 @@ pub(crate) enum NodeVerb {
     /// Everything about one node
     Describe {
         /// Its name
-        #[arg(add = completion::nodes(), value_parser = args::existing)]
+        #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
     /// Change properties
     Set {
         /// Its name
-        #[arg(add = completion::nodes(), value_parser = args::existing)]
+        #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
         /// New value; `KEY=` removes the property; repeatable
-        #[arg(long, value_name = "KEY=VALUE", value_parser = args::property, required = true)]
+        #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property, required = true)]
         property: Vec<(String, String)>,
     },
     /// Move all replicas away from a node, and place none there
     Drain {
         /// Its name
-        #[arg(add = completion::nodes(), value_parser = args::existing)]
+        #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
     /// Let a node hold replicas again
     Undrain {
         /// Its name
-        #[arg(add = completion::nodes(), value_parser = args::existing)]
+        #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
     /// Declare a node that is not connected gone for good: its replicas are replaced on other nodes at once
     Lost {
         /// Its name
-        #[arg(add = completion::nodes(), value_parser = args::existing)]
+        #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
     /// Make a token with which a node's satellite can join the cluster, once
     Token {
         /// Its name
-        #[arg(add = completion::nodes(), value_parser = args::existing)]
+        #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
     /// Forget a node that has no pools and no attachments
     Delete {
         /// Its name
-        #[arg(add = completion::nodes(), value_parser = args::existing)]
+        #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
         /// The node is gone for good: forget its pools without replicas too, and what it still has to remove of
         /// deleted volumes. A node that is connected is not treated so
@@ -108,7 +108,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
             } else {
                 NodeKind::Storage
             };
-            let properties = args::properties(property)?;
+            let properties = parse::properties(property)?;
             create(
                 context,
                 &NodeSpec {
@@ -145,7 +145,7 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
         }
         NodeVerb::Set { name, property } => {
             let change = NodeChange {
-                properties: args::properties(property)?,
+                properties: parse::properties(property)?,
             };
             if context
                 .planned(&Wish::ChangeNode {

@@ -9,12 +9,12 @@ use stor_api::client::{Error, Wish};
 use stor_api::objects::{Pool, PoolChange, PoolSpec, PoolState};
 use stor_api::size;
 
-use crate::args;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::{Done, confirm};
+use crate::parse;
 use crate::wait::{self, Look};
 
 /// Verbs.
@@ -23,18 +23,18 @@ pub(crate) enum PoolVerb {
     /// Make a pool on a node; pools of one name on several nodes are one pool to volumes
     Create {
         /// Its name; with --discover, the beginning of the names
-        #[arg(value_parser = args::pool_name, required_unless_present = "discover")]
+        #[arg(value_parser = parse::pool_name, required_unless_present = "discover")]
         name: Option<String>,
         /// The node
-        #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: String,
         #[command(flatten)]
         place: Place,
         /// Tag, such as nvme, that volumes can ask for; repeatable
-        #[arg(long, value_parser = args::tag)]
+        #[arg(long, value_parser = parse::tag)]
         tag: Vec<String>,
         /// How many times the capacity may be promised to volumes [default: 20]
-        #[arg(long, value_name = "FACTOR", value_parser = args::overprovision)]
+        #[arg(long, value_name = "FACTOR", value_parser = parse::overprovision)]
         overprovision: Option<f64>,
     },
     /// All pools, a line for each node
@@ -42,34 +42,34 @@ pub(crate) enum PoolVerb {
     /// Everything about a pool, on one node or all
     Describe {
         /// Its name
-        #[arg(add = completion::pools(), value_parser = args::existing)]
+        #[arg(add = completion::pools(), value_parser = parse::existing)]
         name: String,
         /// Only on this node
-        #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
     },
     /// Change a pool on one node
     Set {
         /// Its name
-        #[arg(add = completion::pools(), value_parser = args::existing)]
+        #[arg(add = completion::pools(), value_parser = parse::existing)]
         name: String,
         /// The node
-        #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: String,
         /// Replaces the tags; repeatable
-        #[arg(long, value_parser = args::tag, conflicts_with = "no_tags")]
+        #[arg(long, value_parser = parse::tag, conflicts_with = "no_tags")]
         tag: Vec<String>,
         /// Removes all tags
         #[arg(long)]
         no_tags: bool,
         /// How many times the capacity may be promised to volumes
-        #[arg(long, value_name = "FACTOR", value_parser = args::overprovision)]
+        #[arg(long, value_name = "FACTOR", value_parser = parse::overprovision)]
         overprovision: Option<f64>,
     },
     /// What is in pools and belongs to nothing: replicas and snapshots nobody asked for, leftovers
     Check {
         /// Only on this node
-        #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
         /// Remove it; asks first
         #[arg(long)]
@@ -78,10 +78,10 @@ pub(crate) enum PoolVerb {
     /// Take an empty pool away from a node
     Delete {
         /// Its name
-        #[arg(add = completion::pools(), value_parser = args::existing)]
+        #[arg(add = completion::pools(), value_parser = parse::existing)]
         name: String,
         /// The node
-        #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: String,
         /// Also when the node still has to remove something there of deleted volumes, which is left behind
         #[arg(long)]

@@ -8,13 +8,13 @@ use clap::{Subcommand, ValueEnum};
 use stor_api::client::Wish;
 use stor_api::objects::{Audited, Token, TokenRole, TokenSpec};
 
-use crate::args;
 use crate::commands::completion;
 use crate::commands::event::short_time;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::table::{Column, Table};
 use crate::output::{Done, confirm};
+use crate::parse;
 
 mod renew;
 
@@ -24,7 +24,7 @@ pub(crate) enum TokenVerb {
     /// Make a token, and print it: it is shown only now
     Create {
         /// Who or what uses it
-        #[arg(value_parser = args::token_name)]
+        #[arg(value_parser = parse::token_name)]
         name: String,
         /// What it is good for
         #[arg(long, value_enum)]
@@ -43,7 +43,7 @@ pub(crate) enum TokenVerb {
     /// Make a token worthless, at once
     Delete {
         /// Its name
-        #[arg(add = completion::tokens(), value_parser = args::existing)]
+        #[arg(add = completion::tokens(), value_parser = parse::existing)]
         name: String,
     },
 }

@@ -3,17 +3,17 @@
 use stor_api::client::Wish;
 use stor_api::objects::VolumeAdoption;
 
-use crate::args;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
 use crate::output::confirm;
+use crate::parse;
 
 /// Of `volume adopt`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AdoptArgs {
     /// Its name; with --id the name it gets
-    #[arg(add = completion::volumes(), value_parser = args::volume_name)]
+    #[arg(add = completion::volumes(), value_parser = parse::volume_name)]
     name: String,
     /// Id of a volume that the catalogue does not know, as `storctl status` shows it
     #[arg(long, value_name = "VOLUME-ID")]
@@ -22,7 +22,7 @@ pub(crate) struct AdoptArgs {
     #[arg(long)]
     force: bool,
     /// With --id: whose it is [default: the cluster's own]
-    #[arg(long, add = completion::tenants(), value_parser = args::existing, requires = "id")]
+    #[arg(long, add = completion::tenants(), value_parser = parse::existing, requires = "id")]
     tenant: Option<String>,
 }
 

@@ -4,21 +4,21 @@ use clap::Args;
 use stor_api::client::{Client, Wish};
 use stor_api::objects::{Attachment, AttachmentSpec, AttachmentState};
 
-use crate::args;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::{Done, confirm};
+use crate::parse;
 use crate::wait::{self, Look};
 
 /// Of `volume attach`.
 #[derive(Debug, Args)]
 pub(crate) struct AttachArgs {
     /// The volume
-    #[arg(add = completion::volumes(), value_parser = args::existing)]
+    #[arg(add = completion::volumes(), value_parser = parse::existing)]
     name: String,
     /// The node that gets it
-    #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+    #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
     node: String,
     /// How the device is reached: fuse (a device in /dev/stor) or socket (NBD on a unix socket) [default: the
     /// class's, else the best the node has]
@@ -40,10 +40,10 @@ pub(crate) struct AttachArgs {
 #[derive(Debug, Args)]
 pub(crate) struct DetachArgs {
     /// The volume
-    #[arg(add = completion::volumes(), value_parser = args::existing)]
+    #[arg(add = completion::volumes(), value_parser = parse::existing)]
     name: String,
     /// The node that has it [default: the one that has it]
-    #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+    #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
     node: Option<String>,
     /// Do not wait for the node, and take the volume from it although it is in use: its engine can't write any
     /// more, what uses the device there gets I/O errors, and what a mounted file system has not written yet

@@ -7,11 +7,11 @@ use stor_api::client::{Client, Filter, Wish};
 use stor_api::objects::{Replica, ReplicaState, RestoreSpec, Volume, VolumeSpec, VolumeState};
 use stor_api::size;
 
-use crate::args::{self, VolumeSize};
 use crate::commands::completion;
 use crate::commands::snapshot;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
+use crate::parse::{self, VolumeSize};
 use crate::wait::{self, Look};
 
 mod adopt;
@@ -34,22 +34,22 @@ pub(crate) enum VolumeVerb {
     /// All volumes
     List {
         /// Only those with a replica or an attachment on this node
-        #[arg(long, add = completion::nodes(), value_parser = args::existing)]
+        #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: Option<String>,
         /// Only those of this tenant
-        #[arg(long, add = completion::tenants(), value_parser = args::existing)]
+        #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
         tenant: Option<String>,
     },
     /// Everything about one volume: replicas, attachments, counters
     Describe {
         /// Its name
-        #[arg(add = completion::volumes(), value_parser = args::existing)]
+        #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
     },
     /// Delete a volume and its data
     Delete {
         /// Its name
-        #[arg(add = completion::volumes(), value_parser = args::existing)]
+        #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
         /// Do not wait for nodes that are away or can't remove their copies: the volume is gone at once, its name
         /// free, and what they have is named and removed when they are back. If such a node has the volume
@@ -66,10 +66,10 @@ pub(crate) enum VolumeVerb {
     /// Make a volume larger; it may be in use
     Resize {
         /// Its name
-        #[arg(add = completion::volumes(), value_parser = args::existing)]
+        #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
         /// Its new size: 20Gi, 1T; not smaller than it is
-        #[arg(value_parser = args::volume_size)]
+        #[arg(value_parser = parse::volume_size)]
         size: VolumeSize,
     },
     /// Change how many replicas must be in sync for a volume to be written, its limits, its properties, its class
@@ -90,10 +90,10 @@ pub(crate) enum VolumeVerb {
 #[derive(Debug, clap::Args)]
 pub(crate) struct CreateArgs {
     /// Its name
-    #[arg(value_parser = args::volume_name)]
+    #[arg(value_parser = parse::volume_name)]
     name: String,
     /// Its size: 10Gi, 500Mi, 1T; from 1Mi to 64Ti, rounded up to a multiple of 4096 bytes [default: that of what it is made of]
-    #[arg(value_parser = args::volume_size, allow_negative_numbers = true,
+    #[arg(value_parser = parse::volume_size, allow_negative_numbers = true,
         required_unless_present_any = ["from_snapshot", "from_volume"])]
     size: Option<VolumeSize>,
     /// Make it what a snapshot holds: at once, sharing its blocks, on the nodes that have copies
@@ -101,35 +101,35 @@ pub(crate) struct CreateArgs {
         conflicts_with_all = ["from_volume", "near"])]
     from_snapshot: Option<snapshot::Name>,
     /// Make it what another volume holds at this moment
-    #[arg(long, value_name = "VOLUME", add = completion::volumes(), value_parser = args::existing,
+    #[arg(long, value_name = "VOLUME", add = completion::volumes(), value_parser = parse::existing,
         conflicts_with = "near")]
     from_volume: Option<String>,
     /// Class whose values fill what is not given here
-    #[arg(long, add = completion::classes(), value_parser = args::existing)]
+    #[arg(long, add = completion::classes(), value_parser = parse::existing)]
     class: Option<String>,
     /// Copies, each on another node [default: the class's, else 2, or as many as what it is made of]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=8))]
     replicas: Option<u8>,
     /// Pool to carve from [default: the class's, else any]
-    #[arg(long, add = completion::pools(), value_parser = args::existing)]
+    #[arg(long, add = completion::pools(), value_parser = parse::existing)]
     pool: Option<String>,
     /// Tag the pool must have; repeatable
-    #[arg(long, value_parser = args::tag)]
+    #[arg(long, value_parser = parse::tag)]
     tag: Vec<String>,
     /// Node property, such as zone, that must differ between replicas
-    #[arg(long, value_name = "PROPERTY", value_parser = args::property_key)]
+    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
     spread: Option<String>,
     /// Node property that must be the same for all replicas
-    #[arg(long, value_name = "PROPERTY", value_parser = args::property_key)]
+    #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
     together: Option<String>,
     /// Where it will be used, as in zone=a: with --together its replicas are there, if all of them can be; repeatable
-    #[arg(long, value_name = "PROPERTY=VALUE", value_parser = args::property)]
+    #[arg(long, value_name = "PROPERTY=VALUE", value_parser = parse::property)]
     near: Vec<(String, String)>,
     /// I/O waits rather than go on with fewer copies in sync [default: 1 of up to 2, 2 of more]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     min_in_sync: Option<u8>,
     /// Whose it is [default: the cluster's own; to a tenant, its own]
-    #[arg(long, add = completion::tenants(), value_parser = args::existing, conflicts_with_all = ["from_snapshot", "from_volume"])]
+    #[arg(long, add = completion::tenants(), value_parser = parse::existing, conflicts_with_all = ["from_snapshot", "from_volume"])]
     tenant: Option<String>,
 }
 

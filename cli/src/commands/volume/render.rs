@@ -7,9 +7,9 @@ use stor_api::objects::{
 };
 use stor_api::size;
 
+use crate::duration::seconds;
 use crate::output::table::{Cell, Column, Fields, Table, Tone};
 use crate::output::width;
-use crate::wait::seconds;
 
 fn state(state: VolumeState) -> Cell {
     let (word, tone) = match state {

@@ -4,9 +4,9 @@ use stor_api::client::{Client, Wish};
 use stor_api::objects::{Volume, VolumeChange};
 use stor_api::size;
 
-use crate::args::VolumeSize;
 use crate::context::Context;
 use crate::error::Failure;
+use crate::parse::VolumeSize;
 use crate::wait::{self, Look};
 
 pub(super) async fn resize(context: &Context, name: &str, wanted: VolumeSize) -> Result<(), Failure> {

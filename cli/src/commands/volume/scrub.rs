@@ -4,17 +4,17 @@ use stor_api::client::{Client, Wish};
 use stor_api::objects::{Scrub, ScrubSpec, ScrubState, Volume};
 use stor_api::size;
 
-use crate::args;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
+use crate::parse;
 use crate::wait::{self, Look};
 
 /// Of `volume scrub`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScrubArgs {
     /// Its name
-    #[arg(add = completion::volumes(), value_parser = args::existing)]
+    #[arg(add = completion::volumes(), value_parser = parse::existing)]
     name: String,
     /// Wait until it has ended; a scrub of a large volume takes hours
     #[arg(long, conflicts_with_all = ["cancel", "acknowledge"])]
@@ -23,11 +23,11 @@ pub(crate) struct ScrubArgs {
     #[arg(long, conflicts_with_all = ["cancel", "acknowledge"])]
     check: bool,
     /// Where two copies differ, nobody can know which one is right, and both stay as they are: take this node's for right
-    #[arg(long, value_name = "NODE", add = completion::nodes(), value_parser = args::existing, conflicts_with_all = ["cancel", "acknowledge", "check"])]
+    #[arg(long, value_name = "NODE", add = completion::nodes(), value_parser = parse::existing, conflicts_with_all = ["cancel", "acknowledge", "check"])]
     prefer: Option<String>,
     /// Read at most so much of each replica a second, such as 100Mi; a quarter of that while clients wait for something
     /// [default: the cluster's, 32Mi]
-    #[arg(long, value_name = "SIZE", value_parser = args::rate, conflicts_with_all = ["cancel", "acknowledge"])]
+    #[arg(long, value_name = "SIZE", value_parser = parse::rate, conflicts_with_all = ["cancel", "acknowledge"])]
     rate: Option<u64>,
     /// End the one that is under way; what it has mended stays so
     #[arg(long, conflicts_with = "acknowledge")]

@@ -5,17 +5,17 @@ use stor_api::client::Wish;
 use stor_api::objects::{Limits, Volume, VolumeChange};
 use stor_api::size;
 
-use crate::args;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::Failure;
+use crate::parse;
 
 /// Of `volume set`.
 #[derive(Debug, Args)]
 #[group(id = "change", required = true, multiple = true, args = ["min_in_sync", "iops", "bandwidth", "property", "class"])]
 pub(crate) struct SetArgs {
     /// Its name
-    #[arg(add = completion::volumes(), value_parser = args::existing)]
+    #[arg(add = completion::volumes(), value_parser = parse::existing)]
     name: String,
     /// I/O waits rather than go on with fewer copies in sync; not more than are in sync now
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
@@ -27,10 +27,10 @@ pub(crate) struct SetArgs {
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     bandwidth: Option<u64>,
     /// Something to know it by; `KEY=` removes the property; repeatable
-    #[arg(long, value_name = "KEY=VALUE", value_parser = args::property)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property)]
     property: Vec<(String, String)>,
     /// Class that it follows from now on, and nothing else that it was made with; replicas that do not fit move
-    #[arg(long, add = completion::classes(), value_parser = args::existing)]
+    #[arg(long, add = completion::classes(), value_parser = parse::existing)]
     class: Option<String>,
 }
 
@@ -56,7 +56,7 @@ pub(super) async fn set(context: &Context, args: SetArgs) -> Result<(), Failure>
     }
     if !args.property.is_empty() {
         changes.push(VolumeChange {
-            properties: Some(args::properties(args.property)?),
+            properties: Some(parse::properties(args.property)?),
             ..VolumeChange::default()
         });
     }

@@ -12,17 +12,17 @@ use stor_api::client::Filter;
 use stor_api::objects::{Volume, VolumeState};
 use stor_api::size;
 
-use crate::args;
 use crate::commands::completion;
 use crate::context::Context;
 use crate::error::{Exit, Failure};
 use crate::output::table::{Column, Table};
+use crate::parse;
 
 /// Of `volume unclaimed`.
 #[derive(Debug, Args)]
 pub(crate) struct UnclaimedArgs {
     /// The tenant that the Kubernetes cluster is
-    #[arg(long, add = completion::tenants(), value_parser = args::existing)]
+    #[arg(long, add = completion::tenants(), value_parser = parse::existing)]
     tenant: String,
     /// Name of the driver there
     #[arg(long, default_value = "csi.stor.dev")]

@@ -17,10 +17,10 @@ use super::directory::{Place, Record, cannot};
 use super::liveness::Sight;
 use super::topology::{self, POOL, Programs, Size};
 use super::{LOOK, process};
-use crate::args::{Format, Global};
 use crate::context::Context;
 use crate::error::{Exit, Failure};
-use crate::output::{Output, note};
+use crate::global_options::Global;
+use crate::output::{Format, Output, note};
 
 /// Name of the token of whoever uses this cluster.
 const ADMIN: &str = "quickstart";
@@ -235,7 +235,7 @@ impl Cluster {
                 return Err(daemon.ended());
             }
             if Instant::now() >= deadline {
-                let waited = crate::wait::seconds(limit);
+                let waited = crate::duration::seconds(limit);
                 return Err(Failure::new(
                     Exit::TimedOut,
                     format!("{} {otherwise} after {waited}", daemon.title),

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use crate::duration::seconds;
 use crate::error::{Exit, Failure};
-use crate::wait::seconds;
 
 /// Where administrators' programs are, which are not on everybody's PATH.
 const ADMIN: [&str; 3] = ["/usr/sbin", "/sbin", "/usr/local/sbin"];

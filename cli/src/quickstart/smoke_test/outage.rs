@@ -11,9 +11,10 @@ use super::super::cluster::Cluster;
 use super::load::{Load, Written};
 use super::volume_access::Medium;
 use super::{SIZE, Told, VOLUME};
+use crate::duration::seconds;
 use crate::error::Failure;
 use crate::quickstart::topology::CLIENT;
-use crate::wait::{Look, seconds, until};
+use crate::wait::{Look, until};
 
 /// An ejected replica shows within this time.
 const NOTICED: Duration = Duration::from_mins(1);

@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::args::Format;
+use crate::duration::seconds;
 use crate::error::{Exit, Failure};
 use crate::output::table::Tone;
-use crate::output::{Output, print};
-use crate::wait::seconds;
+use crate::output::{Format, Output, print};
 
 /// Width of a step's name.
 const NAME: usize = 42;
