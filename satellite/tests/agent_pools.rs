@@ -15,7 +15,8 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_satellite::pool::disk::lsblk;
 use stor_satellite::pool::file::replica_files::{ReplicaFiles, finish_deletions, has_volumes};
 use stor_satellite::pool::marker::{self, MARKER, Marker, MarkerError};
-use stor_satellite::pool::{Opener, Pool, PoolError, PoolSpec};
+use stor_satellite::pool::file::Pool;
+use stor_satellite::pool::{Opener, PoolError, PoolSpec};
 use tempfile::TempDir;
 use uuid::Uuid;
 

@@ -15,10 +15,11 @@ use crate::pool::disk::fingerprint::{Consent, Content};
 use crate::pool::disk::identity::Identity;
 use crate::pool::lvm::{Device, Thin};
 use crate::pool::{Kind, PoolSpec};
-use crate::snapshot::file_pool::{self, CopyKey, Source, WantedCopy};
+use snapshots::{CopyKey, Source, WantedCopy};
 use volume_row::{RowError, Volume};
 
-pub(crate) mod retained;
+mod retained;
+pub mod snapshots;
 mod store;
 pub mod volume_row;
 
@@ -161,7 +162,7 @@ impl TryFrom<proto::Desired> for Desired {
             desired.replicas.insert(key, wanted_replica(replica)?);
         }
         for copy in from.snapshots {
-            let (key, copy) = file_pool::wanted(copy)?;
+            let (key, copy) = snapshots::wanted(copy)?;
             desired.copies.insert(key, copy);
         }
         for engine in from.engines {
@@ -248,7 +249,7 @@ fn trusted_key(from: proto::SigningKey) -> Result<TrustedKey, RowError> {
 }
 
 fn wanted_replica(from: proto::Replica) -> Result<WantedReplica, RowError> {
-    let source = from.source.as_ref().map(file_pool::source).transpose()?;
+    let source = from.source.as_ref().map(snapshots::source).transpose()?;
     Ok(WantedReplica {
         source,
         volume_name: from.volume_name,

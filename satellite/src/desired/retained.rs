@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use stor_proto::satellite as proto;
 
 /// What stays out of `current` (all that was acted on before), now that `message` speaks for a new history.
-pub(crate) fn begin(current: &proto::Desired, message: &proto::Desired) -> proto::Desired {
+pub(super) fn begin(current: &proto::Desired, message: &proto::Desired) -> proto::Desired {
     let mut kept = current.clone();
     kept.kept = None;
     // What is not mentioned is not touched.
@@ -25,7 +25,7 @@ pub(crate) fn begin(current: &proto::Desired, message: &proto::Desired) -> proto
 }
 
 /// Takes out of `kept` what `message` mentions.
-pub(crate) fn thin(kept: &mut proto::Desired, message: &proto::Desired) {
+pub(super) fn thin(kept: &mut proto::Desired, message: &proto::Desired) {
     let pools: BTreeSet<&str> = message.pools.iter().map(|pool| pool.name.as_str()).collect();
     kept.pools.retain(|pool| !pools.contains(pool.name.as_str()));
     let key = |replica: &proto::Replica| (replica.volume_id.clone(), replica.replica);
@@ -36,7 +36,7 @@ pub(crate) fn thin(kept: &mut proto::Desired, message: &proto::Desired) {
 }
 
 /// All that is to be acted on.
-pub(crate) fn merged(message: &proto::Desired) -> proto::Desired {
+pub(super) fn merged(message: &proto::Desired) -> proto::Desired {
     let mut all = message.clone();
     let Some(kept) = all.kept.take() else {
         return all;

@@ -30,7 +30,7 @@ use stor_replication::ids::{Epoch, VolumeId};
 use thiserror::Error;
 
 use super::Desired;
-use crate::desired::retained;
+use super::retained;
 use crate::desired::volume_row::RowError;
 use crate::state_file::{self, ReplaceError};
 

@@ -8,6 +8,7 @@ use stor_replication::ids::{CacheId, ReplicaId, SnapshotId, VolumeId};
 use stor_replication::metadata_format::Superblock;
 use uuid::Uuid;
 
+use super::file::Pool;
 use super::file::replica_files::{self, ReplicaFiles, finish_deletions};
 use super::lvm::command::Lvm;
 use super::lvm::thin_volumes::{Part, ThinRoom};
@@ -15,8 +16,7 @@ use super::lvm::{self, ThinPool};
 use super::marker;
 use super::probe::Snapshots;
 use super::write_cache_id::Cache;
-use super::{Kind, Opener, Pool, PoolError, PoolSpec, Usage};
-use crate::snapshot::create;
+use super::{Kind, Opener, PoolError, PoolSpec, Usage};
 
 /// Volume and replica.
 pub type Key = (VolumeId, ReplicaId);
@@ -58,7 +58,7 @@ impl Room {
         match self {
             Self::Directory(path) => {
                 let data = ReplicaFiles::of(path, volume, replica).data;
-                create::path_of(&data, snapshot, replica)
+                replica_files::snapshot_path(&data, snapshot, replica)
             }
             Self::Thin(room) => room.copy(volume, snapshot, replica),
         }

@@ -14,13 +14,14 @@ use stor_replication::wire::Header;
 
 use super::digests;
 use super::event_loop::{Key, Loop, Slot, pool_of};
-use super::extents;
 use super::grow;
 use super::pre_resync_clone::{self, Next};
 use super::replica::{Copying, Question};
 use super::thin;
+use super::zero_detect;
 use crate::payload::Data;
 use crate::pool::backing::Room;
+use crate::pool::file::replica_files;
 use crate::snapshot::copy_on_write::Surveyed;
 use crate::snapshot::create::{self, Taken};
 
@@ -31,7 +32,7 @@ const MAX_HELD: usize = 16;
 
 /// How an errand went.
 #[derive(Debug)]
-pub(crate) enum Done {
+pub(super) enum Done {
     /// Extents of an operation's range.
     Found(u64, Vec<Extent>),
     /// What an operation's range holds, in short, or that it could not be told.
@@ -57,11 +58,11 @@ pub(crate) enum Done {
 }
 
 /// An errand of a replica that is over.
-pub(crate) type Errand = (Key, Done);
+pub(super) type Errand = (Key, Done);
 
 impl Loop<'_> {
     /// Has something done. Without a thread for it, it ends as `failed` says, at the next turn.
-    pub(crate) fn send_out(
+    pub(super) fn send_out(
         &mut self,
         key: Key,
         work: impl FnOnce() -> Done + Send + 'static,
@@ -84,7 +85,7 @@ impl Loop<'_> {
     }
 
     /// Takes in what is done.
-    pub(crate) fn take_errands(&mut self) {
+    pub(super) fn take_errands(&mut self) {
         for (key, done) in std::mem::take(&mut self.errands_failed) {
             self.errand_done(key, done);
         }
@@ -167,7 +168,7 @@ impl Loop<'_> {
     }
 
     /// Has a replica's next question about a range looked into.
-    pub(crate) fn look(&mut self, key: Key) {
+    pub(super) fn look(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
@@ -184,7 +185,7 @@ impl Loop<'_> {
             key,
             move || match file {
                 Some(Ok(file)) => match question {
-                    Question::Extents => Done::Found(op, extents::look(&file, range)),
+                    Question::Extents => Done::Found(op, zero_detect::look(&file, range)),
                     Question::Digests => Done::Digested(op, digests::find(&file, range)),
                 },
                 Some(Err(_)) | None => nothing(),
@@ -195,7 +196,7 @@ impl Loop<'_> {
 
     /// Has a replica's next copy for a snapshot made. Only of one that the agent has told of: it may be about to
     /// remove the files of any other.
-    pub(crate) fn copy(&mut self, key: Key) {
+    pub(super) fn copy(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
@@ -204,7 +205,7 @@ impl Loop<'_> {
         };
         let known = served.spec.snapshots.contains(&snapshot);
         let data = served.spec.data.clone();
-        let copy = create::path_of(&data, snapshot, key.1);
+        let copy = replica_files::snapshot_path(&data, snapshot, key.1);
         let (room, size) = (served.spec.room.clone(), served.core().size());
         let is_filled = served.fillings.progress().contains_key(&snapshot);
         if what == Copying::Make {
@@ -237,7 +238,7 @@ impl Loop<'_> {
 
     /// An engine opens a replica as one that has to catch up: what it held is kept first, if it was in sync.
     //= docs/replication.md#R13
-    pub(crate) fn open_to_catch_up(&mut self, conn: ConnId, header: Header, authorised: Authorised) {
+    pub(super) fn open_to_catch_up(&mut self, conn: ConnId, header: Header, authorised: Authorised) {
         let key = (header.volume, header.replica);
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
@@ -250,7 +251,7 @@ impl Loop<'_> {
     }
 
     /// Does what is due about what a replica held before.
-    pub(crate) fn tend_pre_sync(&mut self, key: Key) {
+    pub(super) fn tend_pre_sync(&mut self, key: Key) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
@@ -283,7 +284,7 @@ impl Loop<'_> {
 
     /// Has the files of a replica grow that is to be larger.
     //= docs/replication.md#G3
-    pub(crate) fn grow_if_wanted(&mut self, key: Key) {
+    pub(super) fn grow_if_wanted(&mut self, key: Key) {
         let (Some(spec), Some(Slot::Served(served))) = (self.wanted.get(&key), self.slots.get_mut(&key))
         else {
             return;
@@ -302,7 +303,7 @@ impl Loop<'_> {
     }
 
     /// A pool is full: what its replicas held before is given up, so that what they hold now finds room.
-    pub(crate) fn make_room(&mut self, of: Key) {
+    pub(super) fn make_room(&mut self, of: Key) {
         let Some(Slot::Served(served)) = self.slots.get(&of) else {
             return;
         };
@@ -316,7 +317,7 @@ impl Loop<'_> {
     }
 
     /// The replicas that are served of a pool.
-    pub(crate) fn served_in(&self, pool: &Path) -> Vec<Key> {
+    pub(super) fn served_in(&self, pool: &Path) -> Vec<Key> {
         let is_in = |slot: &Slot| matches!(slot, Slot::Served(served) if pool_of(&served.spec) == pool);
         let slots = self.slots.iter();
         slots
@@ -327,7 +328,7 @@ impl Loop<'_> {
 }
 
 /// What came of an operation for which there will be room: its engine sends it again.
-pub(crate) fn to_be_repeated(event: Event<Data>) -> Event<Data> {
+pub(super) fn to_be_repeated(event: Event<Data>) -> Event<Data> {
     match event {
         Event::DiskDone {
             op,
@@ -346,7 +347,7 @@ pub(crate) fn to_be_repeated(event: Event<Data>) -> Event<Data> {
 }
 
 /// The event says that a pool is full.
-pub(crate) fn says_full(event: &Event<Data>) -> bool {
+pub(super) fn says_full(event: &Event<Data>) -> bool {
     let error = match event {
         Event::DiskDone { result, .. } => result.as_ref().err(),
         Event::PagesStored { result } => result.as_ref().err(),

@@ -10,7 +10,7 @@ use stor_device::Buf;
 use stor_replication::digest::{self, Digests, Unit};
 use stor_replication::range::ByteRange;
 
-use super::extents;
+use crate::pool::extents;
 
 /// The digests of a range from its beginning on, ended early when much was read.
 pub(super) fn find(file: impl AsFd, range: ByteRange) -> Option<Digests> {

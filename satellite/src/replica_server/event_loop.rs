@@ -29,13 +29,13 @@ use super::relay::Relay;
 use super::reopen::Pauses;
 use super::replica::{Asked, Served, Tokens, Work};
 use super::report::stored;
+use super::snapshot_reads::{ReadDone, Reader, is_for_copy};
 use super::{ReplicaSpec, ReplicaState, Shared};
 use crate::channel::Channel;
+use crate::desired::snapshots::CopyKey;
 use crate::payload::Data;
 use crate::peer_tls::Peers;
 use crate::snapshot::create::Restored;
-use crate::snapshot::file_pool::CopyKey;
-use crate::snapshot::rebuild::server::{ReadDone, Reader, is_for_copy};
 
 /// Unused buffers kept: enough for a busy replica, little for an idle node.
 const KEEP: usize = 4 << 20;
@@ -48,25 +48,25 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 /// How long the thread sleeps at most.
 const NAP: Duration = Duration::from_secs(10);
 
-pub(crate) type Key = (VolumeId, ReplicaId);
+pub(super) type Key = (VolumeId, ReplicaId);
 /// How the making or opening of a replica's files went.
-pub(crate) type Made = (Key, (PathBuf, bool), Result<Files, OpenError>);
+pub(super) type Made = (Key, (PathBuf, bool), Result<Files, OpenError>);
 
 const ACCEPT: u64 = 1 << 56;
-pub(crate) const RECV: u64 = 2 << 56;
-pub(crate) const SEND: u64 = 3 << 56;
+pub(super) const RECV: u64 = 2 << 56;
+pub(super) const SEND: u64 = 3 << 56;
 const WORK: u64 = 4 << 56;
 const KIND: u64 = 0xff << 56;
 
-pub(crate) struct Conn {
-    pub(crate) channel: Channel,
+pub(super) struct Conn {
+    pub(super) channel: Channel,
     key: Option<Key>,
     /// It was refused once; the next time ends it.
     refused: bool,
 }
 
 impl Conn {
-    pub(crate) fn new(channel: Channel) -> Self {
+    pub(super) fn new(channel: Channel) -> Self {
         Self {
             channel,
             key: None,
@@ -76,7 +76,7 @@ impl Conn {
 }
 
 /// A replica as far as it has come.
-pub(crate) enum Slot {
+pub(super) enum Slot {
     /// Its files are being made: how far, if of a snapshot.
     Making(Arc<Restored>),
     /// Served, or being closed.
@@ -87,12 +87,12 @@ pub(crate) enum Slot {
 
 /// Work under way, by token.
 #[derive(Default)]
-pub(crate) struct Pending {
+pub(super) struct Pending {
     next: u64,
     work: HashMap<u64, (Key, Work)>,
 }
 
-pub(crate) struct ForReplica<'a>(pub(super) &'a mut Pending, pub(super) Key);
+pub(super) struct ForReplica<'a>(pub(super) &'a mut Pending, pub(super) Key);
 
 impl Tokens for ForReplica<'_> {
     fn token(&mut self, work: Work) -> u64 {
@@ -103,53 +103,53 @@ impl Tokens for ForReplica<'_> {
     }
 }
 
-pub(crate) struct Loop<'a> {
-    pub(crate) reactor: Reactor,
-    pub(crate) pool: BufPool,
-    pub(crate) shared: &'a Mutex<Shared>,
+pub(super) struct Loop<'a> {
+    pub(super) reactor: Reactor,
+    pub(super) pool: BufPool,
+    pub(super) shared: &'a Mutex<Shared>,
     listener: Fd,
-    pub(crate) conns: HashMap<ConnId, Conn>,
+    pub(super) conns: HashMap<ConnId, Conn>,
     next_conn: u64,
-    pub(crate) wanted: HashMap<Key, ReplicaSpec>,
-    pub(crate) slots: HashMap<Key, Slot>,
-    pub(crate) pending: Pending,
-    pub(crate) gate: Gate,
-    pub(crate) greeter: Greeter,
+    pub(super) wanted: HashMap<Key, ReplicaSpec>,
+    pub(super) slots: HashMap<Key, Slot>,
+    pub(super) pending: Pending,
+    pub(super) gate: Gate,
+    pub(super) greeter: Greeter,
     /// Deadlines of state machines; entries may be outdated, a tick too many does no harm.
-    pub(crate) due: BTreeSet<(Time, Key)>,
-    pub(crate) made: (SyncSender<Made>, Receiver<Made>),
+    pub(super) due: BTreeSet<(Time, Key)>,
+    pub(super) made: (SyncSender<Made>, Receiver<Made>),
     /// What others do for this thread.
-    pub(crate) errands: (SyncSender<Errand>, Receiver<Errand>),
+    pub(super) errands: (SyncSender<Errand>, Receiver<Errand>),
     /// Copies of snapshots that may be read, who reads some, and what was read.
-    pub(crate) copies: BTreeMap<CopyKey, PathBuf>,
-    pub(crate) readers: HashMap<ConnId, Reader>,
-    pub(crate) reads: (SyncSender<ReadDone>, Receiver<ReadDone>),
+    pub(super) copies: BTreeMap<CopyKey, PathBuf>,
+    pub(super) readers: HashMap<ConnId, Reader>,
+    pub(super) reads: (SyncSender<ReadDone>, Receiver<ReadDone>),
     /// Guests of volumes, and engines that serve them.
-    pub(crate) relay: Relay,
+    pub(super) relay: Relay,
     /// Threads that read for connections that are gone.
-    pub(crate) reads_abandoned: usize,
+    pub(super) reads_abandoned: usize,
     /// Errands that could not begin.
-    pub(crate) errands_failed: Vec<Errand>,
+    pub(super) errands_failed: Vec<Errand>,
     /// By pool; those that are made of snapshots for themselves.
-    pub(crate) making: HashMap<(PathBuf, bool), usize>,
+    pub(super) making: HashMap<(PathBuf, bool), usize>,
     /// Connections with something to send.
     stirred: Vec<ConnId>,
     /// Why replicas can't be served, by what was tried last.
-    pub(crate) troubles: HashMap<Key, ReplicaState>,
+    pub(super) troubles: HashMap<Key, ReplicaState>,
     /// Between tries of replicas whose disks failed.
-    pub(crate) pauses: Pauses,
-    pub(crate) room_looks: Looks,
+    pub(super) pauses: Pauses,
+    pub(super) room_looks: Looks,
     /// Connections bound to a replica.
-    pub(crate) sessions: usize,
+    pub(super) sessions: usize,
     /// Connections that could not be taken, or did not show who they are.
-    pub(crate) turned_away: LogLimiter,
+    pub(super) turned_away: LogLimiter,
     /// When to accept again after that failed.
     accept_at: Option<Time>,
-    pub(crate) changed: bool,
+    pub(super) changed: bool,
 }
 
 /// The thread's whole life.
-pub(crate) fn run(
+pub(super) fn run(
     listener: TcpListener,
     shared: &Mutex<Shared>,
     peers: Peers,
@@ -175,7 +175,7 @@ pub(crate) fn run(
 }
 
 impl<'a> Loop<'a> {
-    pub(crate) fn new(mut reactor: Reactor, listener: Fd, shared: &'a Mutex<Shared>, peers: Peers) -> Self {
+    pub(super) fn new(mut reactor: Reactor, listener: Fd, shared: &'a Mutex<Shared>, peers: Peers) -> Self {
         reactor.accept(listener, ACCEPT);
         Self {
             reactor,
@@ -213,7 +213,7 @@ impl<'a> Loop<'a> {
 
 impl Loop<'_> {
     /// Waits for something to do and does it. `completions`: room for them.
-    pub(crate) fn turn(&mut self, completions: &mut Vec<Completion>) {
+    pub(super) fn turn(&mut self, completions: &mut Vec<Completion>) {
         let next = self
             .due
             .first()
@@ -368,7 +368,7 @@ impl Loop<'_> {
     }
 
     /// The node at the other end of a connection.
-    pub(crate) fn node_of(&self, id: ConnId) -> &str {
+    pub(super) fn node_of(&self, id: ConnId) -> &str {
         let conn = self.conns.get(&id);
         conn.and_then(|conn| conn.channel.peer()).unwrap_or_default()
     }
@@ -448,12 +448,12 @@ impl Loop<'_> {
     }
 
     /// Whether it is for a replica.
-    pub(crate) fn is_bound(&self, id: ConnId) -> bool {
+    pub(super) fn is_bound(&self, id: ConnId) -> bool {
         self.conns.get(&id).is_none_or(|conn| conn.key.is_some())
     }
 
     /// Queues a message.
-    pub(crate) fn push(&mut self, id: ConnId, header: &Header, body: Body<Data>) {
+    pub(super) fn push(&mut self, id: ConnId, header: &Header, body: Body<Data>) {
         if let Some(conn) = self.conns.get_mut(&id) {
             conn.channel.push(header, body);
             self.stirred.push(id);
@@ -461,7 +461,7 @@ impl Loop<'_> {
     }
 
     /// An Open without a right to it: nothing is changed, and whoever has the replica goes on.
-    pub(crate) fn refuse(&mut self, id: ConnId, header: &Header, why: RightRefusal) {
+    pub(super) fn refuse(&mut self, id: ConnId, header: &Header, why: RightRefusal) {
         let peer = self.peer_address(id);
         let Some(conn) = self.conns.get_mut(&id) else {
             return;
@@ -475,7 +475,7 @@ impl Loop<'_> {
         self.stirred.push(id);
     }
 
-    pub(crate) fn step(&mut self, key: Key, event: Event<Data>) {
+    pub(super) fn step(&mut self, key: Key, event: Event<Data>) {
         let Some(Slot::Served(served)) = self.slots.get_mut(&key) else {
             return;
         };
@@ -519,11 +519,11 @@ impl Loop<'_> {
     }
 
     /// There is something new to report.
-    pub(crate) fn stir(&mut self) {
+    pub(super) fn stir(&mut self) {
         self.changed = true;
     }
 
-    pub(crate) fn drop_conn(&mut self, id: ConnId, why: &str) {
+    pub(super) fn drop_conn(&mut self, id: ConnId, why: &str) {
         let Some(conn) = self.conns.remove(&id) else {
             return;
         };
@@ -570,7 +570,7 @@ impl Loop<'_> {
         }
     }
 
-    pub(crate) fn serve_files(&mut self, key: Key, spec: ReplicaSpec, files: Files) -> Result<(), OpenError> {
+    pub(super) fn serve_files(&mut self, key: Key, spec: ReplicaSpec, files: Files) -> Result<(), OpenError> {
         let core = files.load(&spec, now())?;
         let register = |source| OpenError::File {
             what: "use",
@@ -590,10 +590,10 @@ impl Loop<'_> {
 }
 
 /// What names the pool.
-pub(crate) fn pool_of(spec: &ReplicaSpec) -> PathBuf {
+pub(super) fn pool_of(spec: &ReplicaSpec) -> PathBuf {
     spec.room.place()
 }
 
-pub(crate) fn now() -> Time {
+pub(super) fn now() -> Time {
     Time(clock::boottime())
 }

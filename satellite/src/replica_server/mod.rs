@@ -1,10 +1,10 @@
 //! The replica server: serves the node's replicas to engines, on a thread of its own.
 
 mod authorize;
-pub(crate) mod blocking;
+mod blocking;
+mod copy_on_write;
 mod digests;
-pub(crate) mod event_loop;
-pub(crate) mod extents;
+mod event_loop;
 mod free_space;
 mod grow;
 mod handshake;
@@ -14,8 +14,9 @@ mod open;
 mod pre_resync_clone;
 mod relay;
 mod reopen;
-pub(crate) mod replica;
+mod replica;
 mod report;
+mod snapshot_reads;
 mod thin;
 mod zero_detect;
 
@@ -30,16 +31,14 @@ use std::time::Duration;
 use stor_device::{ReactorError, Waker};
 use thiserror::Error;
 
-pub(crate) use open::unfinished;
-pub(crate) use pre_resync_clone::paths_of as pre_sync_files;
 use stor_attach_token::Keyring;
 use stor_replication::ids::{CacheId, Epoch, Lineage, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::metadata_format::Superblock;
 
+use crate::desired::snapshots::CopyKey;
 use crate::peer_tls::Peers;
 use crate::pool::backing::Room;
 use crate::snapshot::create::Restored;
-use crate::snapshot::file_pool::CopyKey;
 
 /// A replica to serve.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -20,6 +20,7 @@ use super::{ReplicaSpec, metadata_damage, pre_resync_clone, thin};
 use crate::failpoint;
 use crate::payload::Data;
 use crate::pool::backing::Room;
+use crate::pool::file::replica_files::{pre_sync_path, unfinished};
 use crate::pool::lvm::ThinError;
 use crate::snapshot::create;
 use crate::snapshot::create::Restored;
@@ -141,7 +142,7 @@ pub(super) fn make_if_asked(spec: &ReplicaSpec, restored: &Restored) -> Result<(
     for leftover in [&data, &meta, &spec.data] {
         remove(leftover)?;
     }
-    pre_resync_clone::drop_all(&spec.data).map_err(at("remove", &pre_resync_clone::path_of(&spec.data)))?;
+    pre_resync_clone::drop_all(&spec.data).map_err(at("remove", &pre_sync_path(&spec.data)))?;
     match &spec.source {
         None => {
             let made = file::open_data(&data, OpenData::Create { size: spec.size })?;
@@ -282,11 +283,6 @@ fn remove(path: &Path) -> Result<(), OpenError> {
 fn sync_parent(path: &Path) -> Result<(), OpenError> {
     let parent = path.parent().unwrap_or(Path::new("/"));
     file::fsync_dir(parent).map_err(at("flush", parent))
-}
-
-/// What a replica's file is called until it is whole.
-pub(crate) fn unfinished(path: &Path) -> PathBuf {
-    path.with_added_extension("unfinished")
 }
 
 pub(super) fn at(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {

@@ -10,14 +10,13 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::io::Errno;
 use stor_device::file;
 
-/// End of the clone's name, after that of the data file.
-pub(crate) const END: &str = "pre-sync";
-const UNFINISHED: &str = "pre-sync.unfinished";
+use crate::pool::file::replica_files::{pre_sync_files, pre_sync_path, unfinished};
+
 /// Of the pool's space, this part must be left free should the resync overwrite everything: below it, a pool is
 /// nearly full by anybody's measure.
 const RESERVE: u64 = 10;
@@ -31,16 +30,6 @@ pub(super) enum Taken {
     NoReflink,
     /// The pool has not enough room.
     NoRoom,
-}
-
-/// Where it is.
-pub(crate) fn path_of(data: &Path) -> PathBuf {
-    data.with_added_extension(END)
-}
-
-/// Every file there may be of it.
-pub(crate) fn paths_of(data: &Path) -> [PathBuf; 2] {
-    [path_of(data), data.with_added_extension(UNFINISHED)]
 }
 
 /// Takes it, in place of an older one. It is durable and whole, or not there. Nothing may write to the data
@@ -57,7 +46,7 @@ pub(super) fn take(data: &Path) -> io::Result<Taken> {
     if space.available.saturating_sub(most) < space.total / RESERVE {
         return Ok(Taken::NoRoom);
     }
-    let unfinished = data.with_added_extension(UNFINISHED);
+    let unfinished = unfinished(&pre_sync_path(data));
     let to = OpenOptions::new()
         .create_new(true)
         .read(true)
@@ -76,14 +65,14 @@ pub(super) fn take(data: &Path) -> io::Result<Taken> {
         }
     }
     to.sync_all()?;
-    fs::rename(&unfinished, path_of(data))?;
+    fs::rename(&unfinished, pre_sync_path(data))?;
     file::fsync_dir(directory)?;
     Ok(Taken::Yes)
 }
 
 /// Removes it, and what an attempt may have left.
 pub(super) fn drop_all(data: &Path) -> io::Result<()> {
-    for path in paths_of(data) {
+    for path in pre_sync_files(data) {
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -94,7 +83,7 @@ pub(super) fn drop_all(data: &Path) -> io::Result<()> {
 
 /// Whether any of it is there.
 pub(super) fn exists(data: &Path) -> bool {
-    paths_of(data).iter().any(|path| path.exists())
+    pre_sync_files(data).iter().any(|path| path.exists())
 }
 
 /// What a served replica knows of it. See [`Keeper::next`].

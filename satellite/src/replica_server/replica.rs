@@ -22,7 +22,7 @@ use crate::snapshot::copy_on_write::Fillings;
 
 /// What a reactor operation of a replica was for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Work {
+pub(super) enum Work {
     /// A read of the state machine's operation.
     Read { op: u64, len: usize },
     /// A write of it that need not be durable yet.
@@ -44,28 +44,28 @@ pub(crate) enum Work {
 }
 
 /// An answer to be sent.
-pub(crate) type Answer = (ConnId, Header, stor_replication::body::Body<Data>);
+pub(super) type Answer = (ConnId, Header, stor_replication::body::Body<Data>);
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Served {
-    pub(crate) spec: ReplicaSpec,
+pub(super) struct Served {
+    pub(super) spec: ReplicaSpec,
     core: Replica<Data>,
-    pub(crate) data: Fd,
+    pub(super) data: Fd,
     meta: Fd,
     /// Of a block device: the chunks in which space is given back.
     chunk: Option<u64>,
     /// Connections whose engine has named this replica.
-    pub(crate) conns: BTreeSet<ConnId>,
+    pub(super) conns: BTreeSet<ConnId>,
     /// Reactor operations and errands under way.
-    pub(crate) pending: usize,
+    pub(super) pending: usize,
     /// Pages of the present batch not yet stored, and the first failure.
     pages: usize,
     page_error: Option<DiskError>,
     /// When its deadline was last entered in the server's list.
-    pub(crate) due: Option<Time>,
+    pub(super) due: Option<Time>,
     /// No more connections; closed when idle.
-    pub(crate) closing: bool,
+    pub(super) closing: bool,
     commands: Vec<Command<Data>>,
     /// Questions for extents and digests: the first is being looked into if `looking`.
     looks: VecDeque<(u64, ByteRange, Question)>,
@@ -74,26 +74,26 @@ pub(crate) struct Served {
     snapshots: VecDeque<(u64, SnapshotId, Copying)>,
     copying: bool,
     /// Copies for snapshots that are filled behind the writes.
-    pub(crate) fillings: Fillings,
+    pub(super) fillings: Fillings,
     /// What it held before it is brought up to date.
     keeper: Keeper,
     /// Its files are being made larger.
-    pub(crate) growing: bool,
+    pub(super) growing: bool,
     /// What of its metadata was damaged when it was opened, in words.
-    pub(crate) mended: String,
+    pub(super) mended: String,
     /// When it was opened, seconds since 1970.
-    pub(crate) opened_at: u64,
+    pub(super) opened_at: u64,
     /// Failures of its disk operations, said with a pause in between.
     failures: LogLimiter,
     /// Engines that wait for that to be kept.
-    pub(crate) held: Vec<(ConnId, Header, Authorised)>,
+    pub(super) held: Vec<(ConnId, Header, Authorised)>,
     /// After its disk failed: how far its reopening is.
-    pub(crate) retry: Option<Retry>,
+    pub(super) retry: Option<Retry>,
 }
 
 /// What is asked about a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Question {
+pub(super) enum Question {
     /// Which parts are holes.
     Extents,
     /// What it holds, in short.
@@ -102,7 +102,7 @@ pub(crate) enum Question {
 
 /// What is asked about a copy for a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Copying {
+pub(super) enum Copying {
     /// Whether it could be made.
     May,
     /// To make it.
@@ -111,21 +111,21 @@ pub(crate) enum Copying {
 
 /// What a step asks of the server.
 #[derive(Debug, Default)]
-pub(crate) struct Asked {
-    pub(crate) answers: Vec<Answer>,
-    pub(crate) drop: Vec<ConnId>,
-    pub(crate) look_for_room: bool,
+pub(super) struct Asked {
+    pub(super) answers: Vec<Answer>,
+    pub(super) drop: Vec<ConnId>,
+    pub(super) look_for_room: bool,
 }
 
 /// Hands an operation to the reactor under a token of the server's.
-pub(crate) trait Tokens {
+pub(super) trait Tokens {
     /// A token for this work.
     fn token(&mut self, work: Work) -> u64;
 }
 
 impl Served {
     /// `pre_sync`: what it held before a resync is there.
-    pub(crate) fn new(
+    pub(super) fn new(
         spec: ReplicaSpec,
         core: Replica<Data>,
         (data, meta): (Fd, Fd),
@@ -160,17 +160,17 @@ impl Served {
         }
     }
 
-    pub(crate) fn core(&self) -> &Replica<Data> {
+    pub(super) fn core(&self) -> &Replica<Data> {
         &self.core
     }
 
     /// Nothing is under way on its files.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.pending == 0
     }
 
     /// The next question about a range, one at a time, and the file to look into.
-    pub(crate) fn next_look(&mut self) -> Option<(u64, ByteRange, Question, Fd)> {
+    pub(super) fn next_look(&mut self) -> Option<(u64, ByteRange, Question, Fd)> {
         if self.looking {
             return None;
         }
@@ -180,14 +180,14 @@ impl Served {
     }
 
     /// The question was looked into.
-    pub(crate) fn looked(&mut self) {
+    pub(super) fn looked(&mut self) {
         self.looking = false;
         self.looks.pop_front();
         self.pending -= 1;
     }
 
     /// The next copy to be made or asked about, one at a time.
-    pub(crate) fn next_snapshot(&mut self) -> Option<(SnapshotId, Copying)> {
+    pub(super) fn next_snapshot(&mut self) -> Option<(SnapshotId, Copying)> {
         if self.copying || self.fillings.is_naming() {
             return None;
         }
@@ -197,7 +197,7 @@ impl Served {
     }
 
     /// That is over. Returns the operations that are answered by what came of it.
-    pub(crate) fn snapshot_over(&mut self) -> Vec<u64> {
+    pub(super) fn snapshot_over(&mut self) -> Vec<u64> {
         self.copying = false;
         let answered = answered(&mut self.snapshots);
         self.pending -= answered.len();
@@ -205,7 +205,7 @@ impl Served {
     }
 
     /// Snapshots whose files may be written to: those that may be made, and those under way.
-    pub(crate) fn snapshots(&self) -> BTreeSet<SnapshotId> {
+    pub(super) fn snapshots(&self) -> BTreeSet<SnapshotId> {
         let under_way = self.snapshots.iter().map(|(_, snapshot, _)| *snapshot);
         let filled = self.fillings.progress().into_keys();
         let all = self.spec.snapshots.iter().copied();
@@ -213,7 +213,7 @@ impl Served {
     }
 
     /// What to do about what it held before, and that it is being done.
-    pub(crate) fn next_for_pre_sync(&mut self) -> Next {
+    pub(super) fn next_for_pre_sync(&mut self) -> Next {
         let in_sync = self.core.superblock().in_sync.contains(&self.spec.replica);
         let next = self.keeper.next(in_sync, !self.held.is_empty());
         // It is not closed meanwhile.
@@ -222,30 +222,30 @@ impl Served {
     }
 
     /// Its state was kept; `there`: something of it may be there.
-    pub(crate) fn pre_sync_taken(&mut self, there: bool) {
+    pub(super) fn pre_sync_taken(&mut self, there: bool) {
         self.pending -= 1;
         self.keeper.taken(there);
     }
 
     /// What was kept is gone.
-    pub(crate) fn pre_sync_dropped(&mut self) {
+    pub(super) fn pre_sync_dropped(&mut self) {
         self.pending -= 1;
         self.keeper.dropped();
     }
 
     /// Its pool is full.
-    pub(crate) fn make_room(&mut self) {
+    pub(super) fn make_room(&mut self) {
         self.keeper.make_room();
     }
 
     /// Gives its files back.
-    pub(crate) fn close(&self, reactor: &mut Reactor) {
+    pub(super) fn close(&self, reactor: &mut Reactor) {
         reactor.close(self.data);
         reactor.close(self.meta);
     }
 
     /// Runs an event through the state machine and starts what it wants done.
-    pub(crate) fn step(
+    pub(super) fn step(
         &mut self,
         now: Time,
         event: Event<Data>,
@@ -283,7 +283,7 @@ impl Served {
     }
 
     /// Starts what is counted already, and need not wait for a copy.
-    pub(crate) fn begin(
+    pub(super) fn begin(
         &mut self,
         op: u64,
         action: DiskAction<Data>,
@@ -363,7 +363,7 @@ impl Served {
     }
 
     /// An operation completed. The event for the state machine, if that ends something for it.
-    pub(crate) fn completed(
+    pub(super) fn completed(
         &mut self,
         now: Time,
         work: Work,

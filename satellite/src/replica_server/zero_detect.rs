@@ -5,18 +5,30 @@
 
 use std::os::fd::AsFd;
 
+use rustix::fs::{FileType, fstat};
 use stor_device::Buf;
 use stor_replication::extents::Extent;
 use stor_replication::range::{BLOCK, ByteRange, SECTOR};
 
 use super::digests::read;
+use crate::pool::extents;
 
 /// Bytes read for one answer, about: writers may wait for it.
 const MAX_READ: u64 = 4 << 20;
 
+/// As [`extents::find`], and on a block device what reads as zeroes.
+pub(super) fn look(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
+    let is_device = fstat(&file).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_block_device());
+    if is_device {
+        find(file, range)
+    } else {
+        extents::find(file, range)
+    }
+}
+
 /// The extents of a range from its beginning on, ended early when much was read, and before what can't be read. A block
 /// of [`BLOCK`] bytes that holds data anywhere is data.
-pub(super) fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
+fn find(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
     let mut extents: Vec<Extent> = Vec::new();
     let Ok(block) = usize::try_from(BLOCK) else {
         return extents;

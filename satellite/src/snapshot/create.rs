@@ -12,12 +12,11 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::io::Errno;
 use stor_device::{blockdev, file};
-use stor_replication::ids::{ReplicaId, SnapshotId};
 use stor_replication::range::ByteRange;
 use stor_replication::replica::SnapshotError;
 
@@ -25,20 +24,11 @@ use super::copy_on_write::Begun;
 use super::copy_on_write::pending_blocks::Lacking;
 use super::reader::Content;
 use crate::failpoint;
+use crate::pool::file::replica_files::unfinished;
 
 /// Below this part of a pool's space no snapshot is begun: its volume goes on writing, and each write to a shared
 /// block takes a new one.
-pub(crate) const RESERVE: u64 = 20;
-
-/// The copy of a replica whose data is `data`.
-pub(crate) fn path_of(data: &Path, snapshot: SnapshotId, replica: ReplicaId) -> PathBuf {
-    data.with_file_name(format!("s{snapshot}.r{replica}.data"))
-}
-
-/// What an attempt that was cut short has left.
-pub(crate) fn unfinished(copy: &Path) -> PathBuf {
-    copy.with_added_extension("unfinished")
-}
+pub(super) const RESERVE: u64 = 20;
 
 /// What came of a copy.
 #[derive(Debug)]

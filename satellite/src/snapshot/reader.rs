@@ -12,7 +12,7 @@ use stor_device::{Buf, blockdev};
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, UNIT};
 
-use crate::replica_server::extents;
+use crate::pool::extents;
 
 /// An open copy: a file or a thin volume.
 #[derive(Debug)]

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::file_pool::{CopyKey, CopyWish, CopyWork, Found};
+use super::file_pool::{CopyWork, Found};
+use crate::desired::snapshots::{CopyKey, CopyWish};
 use crate::pool::lvm::ThinError;
 use crate::pool::lvm::dm_status::Mapped;
 use crate::pool::lvm::exclusive_usage::{Own, OwnSpace};

@@ -18,13 +18,14 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::inventory::{Known, KnownChange, KnownError, KnownPool};
+use crate::desired::snapshots::{CopyKey, CopyWish};
 use crate::desired::{Desired, Wish};
 use crate::pool::backing::Room;
 use crate::pool::lvm::command::Lvm;
 use crate::pool::orphans::Wanted;
 use crate::pool::{Opener, PoolSpec};
 use crate::replica_server::{ReplicaReport, ReplicaSpec, Server};
-use crate::snapshot::file_pool::{CopyKey, CopyWish, CopyWork};
+use crate::snapshot::file_pool::CopyWork;
 use crate::snapshot::rebuild::Recopies;
 use pool_state::Slot;
 use pool_worker::{Keeper, Kept, PoolReport, Search, Task, Work};

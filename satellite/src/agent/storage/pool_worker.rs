@@ -7,6 +7,7 @@ use stor_replication::ids::{CacheId, ReplicaId, VolumeId};
 use stor_replication::metadata_format::Superblock;
 use uuid::Uuid;
 
+use crate::desired::snapshots::CopyKey;
 use crate::pool::backing::{self, Backing, Room};
 use crate::pool::lvm::command::Lvm;
 use crate::pool::lvm::crash_recovery::Mended;
@@ -16,7 +17,7 @@ use crate::pool::orphans::{self, Orphan, Refused, Wanted};
 use crate::pool::probe::Snapshots;
 use crate::pool::write_cache_id::Cache;
 use crate::pool::{Kind, Opener, PoolError, PoolSpec, Usage};
-use crate::snapshot::file_pool::{Copies, CopyKey, CopyWork, Found};
+use crate::snapshot::file_pool::{Copies, CopyWork, Found};
 use crate::snapshot::thin_pool;
 
 type Key = (VolumeId, ReplicaId);

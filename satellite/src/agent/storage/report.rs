@@ -7,11 +7,12 @@ use stor_replication::metadata_format::Superblock;
 
 use super::pool_state::Slot;
 use super::{Key, Storage};
+use crate::desired::snapshots::{CopyKey, CopyWish, WantedCopy};
 use crate::desired::{WantedReplica, Wish};
 use crate::pool::orphans::Orphan;
 use crate::pool::subprocess::CommandError;
 use crate::replica_server::{About, ReplicaReport, ReplicaState};
-use crate::snapshot::file_pool::{CopyKey, CopyWish, Found, WantedCopy};
+use crate::snapshot::file_pool::Found;
 use crate::snapshot::rebuild::Stage;
 
 impl Storage {

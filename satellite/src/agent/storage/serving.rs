@@ -7,9 +7,9 @@ use stor_replication::ids::SnapshotId;
 use super::{Key, Storage};
 use crate::agent::inventory::{KnownChange, KnownError};
 use crate::agent::storage::pool_worker::PoolReport;
+use crate::desired::snapshots::CopyWish;
 use crate::desired::{Desired, WantedReplica, Wish};
 use crate::replica_server::{ReplicaReport, ReplicaSpec, ReplicaState, Server};
-use crate::snapshot::file_pool::CopyWish;
 use crate::snapshot::rebuild;
 
 impl Storage {

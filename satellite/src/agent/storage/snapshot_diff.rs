@@ -8,9 +8,9 @@ use stor_replication::ids::ReplicaId;
 use tokio::sync::mpsc;
 
 use super::Storage;
+use crate::desired::snapshots::CopyKey;
 use crate::desired::volume_row;
 use crate::snapshot::diff;
-use crate::snapshot::file_pool::CopyKey;
 
 impl Storage {
     /// Answers when it has looked, unless nobody listens any more.

@@ -130,7 +130,7 @@ fn a_copy_is_missing_only_when_it_was_to_be_kept_before_it_was_looked_for() {
     assert_eq!(told(CopyWish::Keep), Told::Missing);
     // Its content is gone: nobody may take it for a volume of zeroes.
     let data = crate::pool::file::replica_files::ReplicaFiles::of(pool.path(), key.0, key.2).data;
-    let copy = crate::snapshot::create::path_of(&data, key.1, key.2);
+    let copy = crate::pool::file::replica_files::snapshot_path(&data, key.1, key.2);
     std::fs::create_dir_all(copy.parent().unwrap()).unwrap();
     std::fs::write(&copy, []).unwrap();
     assert_eq!(told(CopyWish::Keep), Told::Missing);

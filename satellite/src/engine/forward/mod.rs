@@ -2,5 +2,5 @@
 
 pub(super) mod primary;
 pub(super) mod promotion;
-pub(crate) mod reply_cache;
+mod reply_cache;
 pub(super) mod secondary;

@@ -18,9 +18,9 @@ use stor_replication::range::{ByteRange, SECTOR};
 use stor_replication::time::Time;
 use stor_replication::wire::{Header, Kind, Status, flags};
 
+use super::reply_cache::{Asked, At, Guest};
 use crate::channel::Channel;
 use crate::engine::event_loop::{HOST_CONNECT, HOST_RECV, HOST_SEND, Shell, now};
-use crate::engine::forward::reply_cache::{Asked, At, Guest};
 use crate::engine::request::{Answer, Asker, Outcome};
 use crate::engine_control;
 use crate::multi_attach::{QUIET, SILENCE};

@@ -16,13 +16,13 @@ use crate::multi_attach::MOST_REQUESTS;
 use crate::mutations::Defect;
 
 /// A connection to a node with a replica, and the guest's number on it.
-pub(crate) type At = (u64, ReplicaId);
+pub(super) type At = (u64, ReplicaId);
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Guest {
-    pub(crate) node: String,
-    pub(crate) read_only: bool,
+pub(super) struct Guest {
+    pub(super) node: String,
+    pub(super) read_only: bool,
     /// Its process, and which of that one's connections it came by last.
     came: (u64, OpId),
     /// Where it can be answered.
@@ -41,7 +41,7 @@ pub(crate) struct Guest {
 
 /// What becomes of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Asked {
+pub(super) enum Asked {
     /// It is to be done.
     New,
     /// It is answered when it ends.
@@ -51,7 +51,7 @@ pub(crate) enum Asked {
 }
 
 impl Guest {
-    pub(crate) fn new(node: String, read_only: bool) -> Self {
+    pub(super) fn new(node: String, read_only: bool) -> Self {
         Self {
             node,
             read_only,
@@ -69,7 +69,7 @@ impl Guest {
     /// It comes by a connection. `false`: by one from before the present one, or of a process before, whose word may have been
     /// on its way for long.
     //= docs/replication.md#H5
-    pub(crate) fn come(&mut self, session: u64, attempt: OpId, at: At) -> bool {
+    pub(super) fn come(&mut self, session: u64, attempt: OpId, at: At) -> bool {
         if (session, attempt) <= self.came && !Defect::OldWordCounts.is_on() {
             return false;
         }
@@ -85,22 +85,22 @@ impl Guest {
         true
     }
 
-    pub(crate) fn at(&self) -> Option<At> {
+    pub(super) fn at(&self) -> Option<At> {
         self.at
     }
 
     /// Its process.
-    pub(crate) fn session(&self) -> u64 {
+    pub(super) fn session(&self) -> u64 {
         self.came.0
     }
 
     /// The connection it came by has ended.
-    pub(crate) fn leave(&mut self) {
+    pub(super) fn leave(&mut self) {
         self.at = None;
     }
 
     /// It asks for something.
-    pub(crate) fn ask(&mut self, op: OpId) -> Asked {
+    pub(super) fn ask(&mut self, op: OpId) -> Asked {
         // It asks in order: to what it leaves out it has an answer.
         if self.last < op {
             let left_out = (Bound::Excluded(self.last), Bound::Excluded(op));
@@ -127,17 +127,17 @@ impl Guest {
     }
 
     /// It is being done.
-    pub(crate) fn begin(&mut self, op: OpId) {
+    pub(super) fn begin(&mut self, op: OpId) {
         self.running.insert(op);
     }
 
     /// Nobody has so much under way who keeps to the rules.
-    pub(crate) fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.running.len() > 2 * MOST_REQUESTS
     }
 
     /// It ended, so. Answers where the guest is to be told.
-    pub(crate) fn end(&mut self, op: OpId, kind: Kind, status: Status) -> Option<At> {
+    pub(super) fn end(&mut self, op: OpId, kind: Kind, status: Status) -> Option<At> {
         self.running.remove(&op);
         // Reads are done again: they change nothing.
         if matches!(kind, Kind::Write | Kind::Zero | Kind::Flush) && !Defect::AnswersForgotten.is_on() {
@@ -150,12 +150,12 @@ impl Guest {
     }
 
     /// It has the answers to all before this one.
-    pub(crate) fn has_all_before(&mut self, op: OpId) {
+    pub(super) fn has_all_before(&mut self, op: OpId) {
         self.done = self.done.split_off(&op);
     }
 
     /// Something was done of which it may not know.
-    pub(crate) fn is_owed(&self) -> bool {
+    pub(super) fn is_owed(&self) -> bool {
         !self.done.is_empty()
     }
 }

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use crate::pool::{PoolError, look_error, marker};
+use super::look_error;
+use crate::pool::{PoolError, marker};
 
 /// The system's own, with all that is in them.
 const TREES: [&str; 12] = [

@@ -19,16 +19,37 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use stor_host::atomic_file::sync_directory;
-use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use stor_replication::metadata_format::{PAGE, Superblock, decode_superblock};
 use thiserror::Error;
 use uuid::Uuid;
 
 use crate::failpoint;
-use crate::replica_server::{pre_sync_files, unfinished};
 
 /// End of the name of the metadata of a replica in deletion.
 const TOMBSTONE: &str = ".deleted";
+
+/// The name of a replica's or snapshot's file until it is complete.
+pub(crate) fn unfinished(path: &Path) -> PathBuf {
+    path.with_added_extension("unfinished")
+}
+
+/// The snapshot file of the replica whose data file is `data`.
+pub(crate) fn snapshot_path(data: &Path, snapshot: SnapshotId, replica: ReplicaId) -> PathBuf {
+    data.with_file_name(format!("s{snapshot}.r{replica}.data"))
+}
+
+/// The clone of the data file `data` that is taken before a resync.
+pub(crate) fn pre_sync_path(data: &Path) -> PathBuf {
+    data.with_added_extension("pre-sync")
+}
+
+/// That clone under both of its names: complete and unfinished.
+pub(crate) fn pre_sync_files(data: &Path) -> [PathBuf; 2] {
+    let complete = pre_sync_path(data);
+    let partial = unfinished(&complete);
+    [complete, partial]
+}
 
 /// Where a replica's files are.
 #[derive(Clone, PartialEq, Eq, Debug)]

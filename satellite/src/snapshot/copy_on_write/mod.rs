@@ -12,8 +12,8 @@
 //!
 //! The volume comes first: a copy that keeps a write waiting for long, or takes the room that one needs, is given up.
 
-mod blocking;
-pub(crate) mod pending_blocks;
+pub(crate) mod blocking;
+pub(super) mod pending_blocks;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -21,22 +21,20 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use stor_device::{BufPool, Completion, Fd, Outcome, Reactor, Shared, Sync};
+use stor_device::{Fd, Reactor};
 use stor_replication::ids::SnapshotId;
 use stor_replication::range::ByteRange;
 use stor_replication::replica::DiskAction;
 use stor_replication::time::Time;
 
 use crate::payload::Data;
-use crate::replica_server::event_loop::now;
-use crate::replica_server::replica::{Served, Tokens, Work};
 use pending_blocks::{Lacking, UNIT};
 
 /// Looked through for holes at once.
 const SURVEY: u64 = 256 << 20;
 /// Bytes of a replica that are copied at once for writes that wait, about. Each byte is one of memory, and a discard of a whole
 /// volume waits for all that it holds.
-const MOVING: u64 = 32 << 20;
+pub(crate) const MOVING: u64 = 32 << 20;
 /// How long a write may wait for a copy. Its engine takes a member that does not answer for ten seconds for dead.
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -48,17 +46,18 @@ pub(crate) struct Begun {
     /// The name it gets when it is whole.
     pub(crate) copy: PathBuf,
     /// All that the replica has. Made beforehand: of a large volume that takes a while, and writes are held.
-    pub(crate) lacking: Lacking,
+    pub(super) lacking: Lacking,
     /// Bytes that the replica's data take in the pool.
-    pub(crate) allocated: u64,
+    pub(super) allocated: u64,
 }
 
+/// One copy in progress.
 #[derive(Debug)]
-struct Filling {
-    snapshot: SnapshotId,
+pub(crate) struct Filling {
+    pub(crate) snapshot: SnapshotId,
     /// Tells its operations from those of one that was given up.
-    number: u64,
-    to: Fd,
+    pub(crate) number: u64,
+    pub(crate) to: Fd,
     copy: PathBuf,
     lacking: Lacking,
     /// Bytes that the replica took when it was begun, and that were written to the copy since.
@@ -93,12 +92,15 @@ pub(crate) struct Fillings {
     last: u64,
 }
 
+/// Ranges of the replica to read, each with the number of the copy that needs it.
+pub(crate) type Reads = Vec<(u64, ByteRange)>;
+
 /// A write that would change what a copy still lacks.
 #[derive(Debug)]
-struct Waiting {
-    op: u64,
-    action: DiskAction<Data>,
-    since: Time,
+pub(crate) struct Waiting {
+    pub(crate) op: u64,
+    pub(crate) action: DiskAction<Data>,
+    pub(crate) since: Time,
 }
 
 /// What a look found: holes, up to where it looked, and whether the pool has room to go on.
@@ -110,7 +112,7 @@ pub(crate) struct Surveyed {
 }
 
 /// Something that is not for the data thread.
-enum Errand {
+pub(crate) enum Errand {
     Survey {
         number: u64,
         from: u64,
@@ -136,7 +138,7 @@ impl Fillings {
     }
 
     /// Bytes they may still take.
-    fn promised(&self) -> u64 {
+    pub(crate) fn promised(&self) -> u64 {
         self.all.iter().map(Filling::promised).sum()
     }
 
@@ -146,7 +148,7 @@ impl Fillings {
     }
 
     /// Room that they take is the pool's soon, or can be.
-    fn can_make_room(&self) -> bool {
+    pub(crate) fn can_make_room(&self) -> bool {
         let can = |filling: &Filling| filling.ahead != Ahead::Naming;
         self.emptying > 0 || !self.void.is_empty() || self.all.iter().any(can)
     }
@@ -156,11 +158,91 @@ impl Fillings {
         self.emptying = self.emptying.saturating_sub(1);
     }
 
+    /// Whether a write may have to wait. If not, it need not go through [`Fillings::hold`].
+    pub(crate) fn may_hold(&self) -> bool {
+        !self.all.is_empty() || !self.waiting.is_empty()
+    }
+
+    /// Queues a write if it would change data that is not copied yet. Returns the ranges to read for it now, and
+    /// its action if it need not wait.
+    pub(crate) fn hold(&mut self, write: Waiting) -> (Reads, Option<DiskAction<Data>>) {
+        let Some(range) = changed(&write.action) else {
+            return (Vec::new(), Some(write.action));
+        };
+        let (runs, holds) = self.claim(range);
+        // In the order in which they came, where they overlap.
+        let earlier = |other: &Waiting| changed(&other.action).is_some_and(|other| other.overlaps(range));
+        if holds || self.waiting.iter().any(earlier) {
+            self.waiting.push_back(write);
+            return (runs, None);
+        }
+        (runs, Some(write.action))
+    }
+
+    /// Empties the queue of writes. The caller passes each to [`Fillings::hold`] again, in order.
+    pub(crate) fn take_waiting(&mut self) -> VecDeque<Waiting> {
+        std::mem::take(&mut self.waiting)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn waiting(&mut self) -> &mut VecDeque<Waiting> {
+        &mut self.waiting
+    }
+
+    /// Bytes that are being copied.
+    pub(crate) fn moving(&self) -> u64 {
+        self.all.iter().map(|filling| filling.lacking.moving()).sum()
+    }
+
+    /// The next background work, at most one task or read for each copy. `data` is the replica's data file.
+    pub(crate) fn next_work(&mut self, data: Fd) -> (Vec<Errand>, Reads) {
+        let mut errands: Vec<Errand> = self.void.drain(..).map(Errand::Empty).collect();
+        self.emptying += errands.len();
+        let mut reads = Vec::new();
+        // Clients first.
+        let idle = self.waiting.is_empty();
+        for filling in self.all.iter_mut().filter(|one| one.ahead == Ahead::Nothing) {
+            let number = filling.number;
+            if filling.lacking.is_whole() {
+                filling.ahead = Ahead::Naming;
+                let copy = filling.copy.clone();
+                errands.push(Errand::Name {
+                    number,
+                    to: filling.to,
+                    copy,
+                });
+            } else if !idle {
+            } else if let Some(run) = filling.lacking.next(filling.surveyed) {
+                filling.ahead = Ahead::Copying(run);
+                reads.push((number, run));
+            } else if filling.surveyed < filling.lacking.size() {
+                filling.ahead = Ahead::Surveying;
+                errands.push(Errand::Survey {
+                    number,
+                    from: filling.surveyed,
+                    data,
+                    beside: filling.copy.clone(),
+                });
+            }
+        }
+        (errands, reads)
+    }
+
+    /// Forgets a copy whose naming has ended, and returns its snapshot.
+    pub(crate) fn finish(&mut self, number: u64, reactor: &mut Reactor) -> Option<SnapshotId> {
+        let filling = self.find(number)?;
+        // Whatever came of it, it is over. Nobody empties the file: it may have its name.
+        let (snapshot, to) = (filling.snapshot, filling.to);
+        self.all.retain(|one| one.number != number);
+        reactor.close(to);
+        Some(snapshot)
+    }
+
     /// What has to be copied now for a write to this range, and whether that has to wait.
-    fn claim(&mut self, range: ByteRange) -> (Vec<(u64, ByteRange)>, bool) {
+    fn claim(&mut self, range: ByteRange) -> (Reads, bool) {
         // A small write does not stand in line behind the discard of a whole volume.
         let least = if range.len <= UNIT { 2 * UNIT } else { 0 };
-        let mut moving: u64 = self.all.iter().map(|filling| filling.lacking.moving()).sum();
+        let mut moving = self.moving();
         let (mut runs, mut holds) = (Vec::new(), false);
         for filling in &mut self.all {
             let most = MOVING.saturating_sub(moving).max(least);
@@ -180,7 +262,7 @@ impl Fillings {
     }
 
     /// Those for which a write has waited too long.
-    fn too_slow(&self, now: Time) -> Vec<u64> {
+    pub(crate) fn too_slow(&self, now: Time) -> Vec<u64> {
         let late = self
             .waiting
             .iter()
@@ -199,11 +281,11 @@ impl Fillings {
         self.all.iter().any(|filling| filling.ahead == Ahead::Naming)
     }
 
-    fn find(&mut self, number: u64) -> Option<&mut Filling> {
+    pub(crate) fn find(&mut self, number: u64) -> Option<&mut Filling> {
         self.all.iter_mut().find(|filling| filling.number == number)
     }
 
-    fn begin(&mut self, snapshot: SnapshotId, new: Begun, to: Fd) {
+    pub(crate) fn begin(&mut self, snapshot: SnapshotId, new: Begun, to: Fd) {
         self.last += 1;
         self.all.push(Filling {
             snapshot,
@@ -220,7 +302,7 @@ impl Fillings {
     }
 
     /// Gives up what `which` says. Its files keep their unfinished names: whoever may remove them does.
-    fn give_up(&mut self, reactor: &mut Reactor, which: impl Fn(&Filling) -> bool) -> usize {
+    pub(crate) fn give_up(&mut self, reactor: &mut Reactor, which: impl Fn(&Filling) -> bool) -> usize {
         let before = self.all.len();
         let void = &mut self.void;
         self.all.retain(|filling| {
@@ -239,7 +321,7 @@ impl Fillings {
     }
 
     /// Percent have changed since they were told last.
-    fn is_news(&mut self) -> bool {
+    pub(crate) fn is_news(&mut self) -> bool {
         let mut news = false;
         for filling in &mut self.all {
             let size = filling.lacking.size();
@@ -251,6 +333,31 @@ impl Fillings {
 }
 
 impl Filling {
+    /// Records that a range is in the copy. `written` is false for zeroes, which take no space.
+    pub(crate) fn copied(&mut self, range: ByteRange, written: bool) {
+        self.lacking.copied(range);
+        if written {
+            self.written += range.len;
+        }
+        if self.ahead == Ahead::Copying(range) {
+            self.ahead = Ahead::Nothing;
+        }
+    }
+
+    /// Records the holes that a survey found. An error is the reason to abandon the copy.
+    pub(crate) fn take_survey(&mut self, found: io::Result<Surveyed>) -> Result<(), String> {
+        let found = found.map_err(|error| error.to_string())?;
+        if !found.room {
+            return Err("the pool has not enough room for it any more".to_owned());
+        }
+        for hole in found.holes {
+            self.lacking.hole(hole);
+        }
+        self.surveyed = found.end.min(self.lacking.size());
+        self.ahead = Ahead::Nothing;
+        Ok(())
+    }
+
     /// Bytes it may still take: holes are not copied, and what is none yet is known only when it was looked at.
     fn promised(&self) -> u64 {
         self.lacking
@@ -271,174 +378,3 @@ fn changed(action: &DiskAction<Data>) -> Option<ByteRange> {
         | DiskAction::Snapshot(_) => None,
     }
 }
-
-impl Served {
-    /// Has an action wait if it would change what a copy still lacks, and that copied at once.
-    pub(crate) fn keep_old(
-        &mut self,
-        op: u64,
-        action: DiskAction<Data>,
-        reactor: &mut Reactor,
-        pool: &BufPool,
-        tokens: &mut impl Tokens,
-    ) -> Option<DiskAction<Data>> {
-        if self.fillings.all.is_empty() && self.fillings.waiting.is_empty() {
-            return Some(action);
-        }
-        let since = now();
-        self.hold(Waiting { op, action, since }, reactor, pool, tokens)
-    }
-
-    fn hold(
-        &mut self,
-        write: Waiting,
-        reactor: &mut Reactor,
-        pool: &BufPool,
-        tokens: &mut impl Tokens,
-    ) -> Option<DiskAction<Data>> {
-        let Some(range) = changed(&write.action) else {
-            return Some(write.action);
-        };
-        let (runs, holds) = self.fillings.claim(range);
-        for (number, run) in runs {
-            self.read_old(number, run, reactor, pool, tokens);
-        }
-        // In the order in which they came, where they overlap.
-        let earlier = |other: &Waiting| changed(&other.action).is_some_and(|other| other.overlaps(range));
-        if holds || self.fillings.waiting.iter().any(earlier) {
-            self.fillings.waiting.push_back(write);
-            return None;
-        }
-        Some(write.action)
-    }
-
-    fn read_old(
-        &mut self,
-        filling: u64,
-        range: ByteRange,
-        reactor: &mut Reactor,
-        pool: &BufPool,
-        tokens: &mut impl Tokens,
-    ) {
-        // At most a MiB.
-        let len = usize::try_from(range.len).unwrap_or(usize::MAX);
-        let token = tokens.token(Work::Old { filling, range });
-        self.pending += 1;
-        reactor.read_at(self.data, pool.take(len), range.offset, len, token);
-    }
-
-    /// Something old was read, or is in the copy.
-    pub(crate) fn old_moved(
-        &mut self,
-        work: Work,
-        completion: Completion,
-        reactor: &mut Reactor,
-        pool: &BufPool,
-        tokens: &mut impl Tokens,
-    ) {
-        let (Work::Old { filling, range } | Work::Kept { filling, range }) = work else {
-            return;
-        };
-        let Some(of) = self.fillings.find(filling) else {
-            return;
-        };
-        let (to, snapshot) = (of.to, of.snapshot);
-        let len = usize::try_from(range.len).unwrap_or(usize::MAX);
-        let moved = match (completion.result, completion.buf) {
-            (Err(error), _) => Err(error),
-            (Ok(Outcome::Count(count)), _) if count < len => Err(io::ErrorKind::UnexpectedEof.into()),
-            (Ok(_), Some(mut buf)) if matches!(work, Work::Old { .. }) => {
-                buf.set_len(len);
-                Ok(Some(buf))
-            }
-            (Ok(_), _) => Ok(None),
-        };
-        match moved {
-            Ok(Some(buf)) if buf.iter().any(|byte| *byte != 0) => {
-                let token = tokens.token(Work::Kept { filling, range });
-                self.pending += 1;
-                reactor.write_at(to, Shared::from(buf), 0..len, range.offset, Sync::No, token);
-                return;
-            }
-            // Zeroes are what the new file has there.
-            Ok(_) => {
-                of.lacking.copied(range);
-                if matches!(work, Work::Kept { .. }) {
-                    of.written += range.len;
-                }
-                if of.ahead == Ahead::Copying(range) {
-                    of.ahead = Ahead::Nothing;
-                }
-            }
-            Err(error) => {
-                tracing::warn!(
-                    volume = %self.spec.volume, replica = %self.spec.replica, %snapshot, %error,
-                    "the copy for a snapshot is given up"
-                );
-                self.fillings.give_up(reactor, |one| one.number == filling);
-            }
-        }
-        self.release(reactor, pool, tokens);
-    }
-
-    /// Begins the writes that need not wait any more.
-    fn release(&mut self, reactor: &mut Reactor, pool: &BufPool, tokens: &mut impl Tokens) {
-        for write in std::mem::take(&mut self.fillings.waiting) {
-            let op = write.op;
-            if let Some(action) = self.hold(write, reactor, pool, tokens) {
-                self.begin(op, action, reactor, pool, tokens);
-            }
-        }
-    }
-
-    /// What to do next for copies nobody waits for: at most one thing for each. A read is begun here.
-    fn go_on_filling(
-        &mut self,
-        reactor: &mut Reactor,
-        pool: &BufPool,
-        tokens: &mut impl Tokens,
-    ) -> Vec<Errand> {
-        let mut errands: Vec<Errand> = self.fillings.void.drain(..).map(Errand::Empty).collect();
-        self.fillings.emptying += errands.len();
-        let mut reads = Vec::new();
-        // Clients first.
-        let idle = self.fillings.waiting.is_empty();
-        for filling in self
-            .fillings
-            .all
-            .iter_mut()
-            .filter(|one| one.ahead == Ahead::Nothing)
-        {
-            let number = filling.number;
-            if filling.lacking.is_whole() {
-                filling.ahead = Ahead::Naming;
-                let copy = filling.copy.clone();
-                errands.push(Errand::Name {
-                    number,
-                    to: filling.to,
-                    copy,
-                });
-            } else if !idle {
-            } else if let Some(run) = filling.lacking.next(filling.surveyed) {
-                filling.ahead = Ahead::Copying(run);
-                reads.push((number, run));
-            } else if filling.surveyed < filling.lacking.size() {
-                filling.ahead = Ahead::Surveying;
-                errands.push(Errand::Survey {
-                    number,
-                    from: filling.surveyed,
-                    data: self.data,
-                    beside: filling.copy.clone(),
-                });
-            }
-        }
-        for (number, run) in reads {
-            self.read_old(number, run, reactor, pool, tokens);
-        }
-        self.pending += errands.len();
-        errands
-    }
-}
-
-#[cfg(test)]
-mod tests;

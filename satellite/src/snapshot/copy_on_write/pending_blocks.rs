@@ -14,7 +14,7 @@ use stor_replication::bitmap::Bitmap;
 use stor_replication::range::{BLOCK, ByteRange};
 
 /// Copied in one: a write of 4 KiB pays for no more than that, and a whole volume has few of them.
-pub(crate) const UNIT: u64 = BLOCK;
+pub(super) const UNIT: u64 = BLOCK;
 /// Units copied at once.
 const RUN: u64 = 16;
 
@@ -42,7 +42,7 @@ impl Lacking {
 
     /// What has to be copied now, because something is to be written there: what nobody copies yet, and no more than about
     /// `most` bytes of it. The rest is claimed when some of that is copied.
-    pub(crate) fn claim(&mut self, range: ByteRange, most: u64) -> Vec<ByteRange> {
+    pub(super) fn claim(&mut self, range: ByteRange, most: u64) -> Vec<ByteRange> {
         let units = range.units(UNIT);
         let mut runs = Vec::new();
         let (mut from, mut claimed) = (units.start, 0);
@@ -59,7 +59,7 @@ impl Lacking {
     }
 
     /// What to copy next when nobody waits, of what lies before `end`.
-    pub(crate) fn next(&mut self, end: u64) -> Option<ByteRange> {
+    pub(super) fn next(&mut self, end: u64) -> Option<ByteRange> {
         let end = end.min(self.size).div_ceil(UNIT);
         self.at = self.old.next_set(self.at).unwrap_or(self.old.len());
         (self.at < end).then(|| self.take(self.at, end))
@@ -75,12 +75,12 @@ impl Lacking {
     }
 
     /// A run that was claimed is copied.
-    pub(crate) fn copied(&mut self, run: ByteRange) {
+    pub(super) fn copied(&mut self, run: ByteRange) {
         self.moving.clear_range(run.units(UNIT));
     }
 
     /// Nothing was written in this range when it was looked at. What is old there has been a hole all the time.
-    pub(crate) fn hole(&mut self, range: ByteRange) {
+    pub(super) fn hole(&mut self, range: ByteRange) {
         let end = if range.end() >= self.size {
             self.old.len()
         } else {
@@ -90,28 +90,28 @@ impl Lacking {
     }
 
     /// Something of the range is not copied: nothing may be written there.
-    pub(crate) fn holds(&self, range: ByteRange) -> bool {
+    pub(super) fn holds(&self, range: ByteRange) -> bool {
         let units = range.units(UNIT);
         self.old.any(units.clone()) || self.moving.any(units)
     }
 
     /// Bytes that are on their way.
-    pub(crate) fn moving(&self) -> u64 {
+    pub(super) fn moving(&self) -> u64 {
         self.moving.count() * UNIT
     }
 
     /// Nothing is lacking.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(super) fn is_whole(&self) -> bool {
         self.old.is_clear() && self.moving.is_clear()
     }
 
     /// Bytes that are lacking, at most.
-    pub(crate) fn left(&self) -> u64 {
+    pub(super) fn left(&self) -> u64 {
         ((self.old.count() + self.moving.count()) * UNIT).min(self.size)
     }
 
     /// Bytes of it all.
-    pub(crate) fn size(&self) -> u64 {
+    pub(super) fn size(&self) -> u64 {
         self.size
     }
 }

@@ -10,8 +10,8 @@ use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, Source};
 use stor_replication::wire::{Framed, HEADER, Header, Kind, Status, crc32c};
 
+use crate::desired::snapshots::{CopyKey, Holder};
 use crate::peer_tls::Peers;
-use crate::snapshot::file_pool::{CopyKey, Holder};
 use crate::snapshot::rebuild::server::decode;
 
 /// A node that is there takes milliseconds.
@@ -21,7 +21,7 @@ const ANSWER: Duration = Duration::from_secs(30);
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct CopyClient {
+pub(super) struct CopyClient {
     stream: DataStream,
     key: CopyKey,
     next: u64,
@@ -30,7 +30,7 @@ pub(crate) struct CopyClient {
 
 impl CopyClient {
     /// Connects and opens the copy that `holder` has of the snapshot of `key`.
-    pub(crate) fn open(peers: &Peers, holder: &Holder, key: CopyKey, right: &[u8]) -> Result<Self, String> {
+    pub(super) fn open(peers: &Peers, holder: &Holder, key: CopyKey, right: &[u8]) -> Result<Self, String> {
         let stream = connect(&holder.address).map_err(|error| format!("cannot connect: {error}"))?;
         let stream = peers
             .stream(&holder.node, stream)
@@ -50,7 +50,7 @@ impl CopyClient {
     }
 
     /// Bytes of the copy.
-    pub(crate) fn size(&self) -> u64 {
+    pub(super) fn size(&self) -> u64 {
         self.size
     }
 

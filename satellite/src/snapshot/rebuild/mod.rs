@@ -10,9 +10,9 @@
 //! Nothing is remembered on disk: what an attempt has left under the unfinished name is what the next begins with. Only
 //! one whose flush failed is removed before.
 
-pub(crate) mod client;
+mod client;
 pub(crate) mod server;
-pub(crate) mod target;
+mod target;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,8 +23,8 @@ use std::time::Duration;
 use stor_replication::snapshot_rebuild::Recopy;
 use tokio::time::Instant;
 
-use super::file_pool::{CopyKey, Recopied};
 use crate::desired::Desired;
+use crate::desired::snapshots::{CopyKey, CopyWish, Recopied};
 use crate::peer_tls::Peers;
 use crate::pool::backing::Room;
 use crate::snapshot::rebuild::server::MOST_BYTES;
@@ -231,7 +231,7 @@ fn bases(desired: &Desired, pool: &str, (volume, snapshot, _): CopyKey) -> Vec<B
         .copies
         .iter()
         .filter(|(key, copy)| key.0 == volume && copy.pool == pool && key.1 != snapshot)
-        .filter(|(_, copy)| copy.wish == super::file_pool::CopyWish::Keep)
+        .filter(|(_, copy)| copy.wish == CopyWish::Keep)
         .map(|(key, _)| *key)
         .collect();
     // Those before it, the last first; then those after it, the first first.
@@ -296,7 +296,7 @@ pub fn shown(desired: &Desired, rooms: &BTreeMap<String, Room>) -> BTreeMap<Copy
     let kept = desired
         .copies
         .iter()
-        .filter(|(_, copy)| copy.wish == super::file_pool::CopyWish::Keep);
+        .filter(|(_, copy)| copy.wish == CopyWish::Keep);
     kept.filter_map(|(key, copy)| Some((*key, rooms.get(&copy.pool)?.copy(*key))))
         .collect()
 }

@@ -11,11 +11,12 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::range::ByteRange;
 use stor_replication::snapshot_rebuild::{Digest, Target};
 
+use crate::desired::snapshots::CopyKey;
 use crate::failpoint;
 use crate::pool::backing::Room;
+use crate::pool::file::replica_files;
 use crate::pool::lvm::thin_volumes::{Part, ThinRoom};
 use crate::snapshot::create;
-use crate::snapshot::file_pool::CopyKey;
 use crate::snapshot::reader::Content;
 
 /// Below this part of a pool's space no copy is made anew: the rest is for the volumes in it.
@@ -23,7 +24,7 @@ const RESERVE: u64 = 20;
 
 /// What a copy may begin as.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Base {
+pub(super) enum Base {
     /// Another copy in the same pool.
     Copy(CopyKey),
     /// What a replica in the same pool holds now.
@@ -32,7 +33,7 @@ pub(crate) enum Base {
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct NewCopy {
+pub(super) struct NewCopy {
     room: Room,
     key: CopyKey,
     size: u64,
@@ -44,7 +45,7 @@ pub(crate) struct NewCopy {
 
 impl NewCopy {
     /// Of a snapshot of `size` bytes. Nothing is done yet. `spoiled`: what the last attempt has left.
-    pub(crate) fn new(room: &Room, key: CopyKey, size: u64, bases: Vec<Base>, spoiled: bool) -> Self {
+    pub(super) fn new(room: &Room, key: CopyKey, size: u64, bases: Vec<Base>, spoiled: bool) -> Self {
         Self {
             room: room.clone(),
             key,
@@ -56,7 +57,7 @@ impl NewCopy {
     }
 
     /// What is there of it must not be gone on with.
-    pub(crate) fn is_spoiled(&self) -> bool {
+    pub(super) fn is_spoiled(&self) -> bool {
         self.spoiled
     }
 
@@ -66,7 +67,7 @@ impl NewCopy {
         match &self.room {
             Room::Directory(_) => {
                 let path = self.room.copy(self.key);
-                match fs::rename(&path, create::unfinished(&path)) {
+                match fs::rename(&path, replica_files::unfinished(&path)) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
                         Err(format!("cannot rename {}: {error}", path.display()))
                     }
@@ -89,7 +90,7 @@ impl NewCopy {
     }
 
     /// Makes what is to be written to, or goes on with what an earlier attempt has left, unless that is spoiled.
-    pub(crate) fn begin(&mut self) -> Result<(), String> {
+    pub(super) fn begin(&mut self) -> Result<(), String> {
         self.unname()?;
         if self.spoiled {
             self.content = None;
@@ -110,7 +111,7 @@ impl NewCopy {
     fn remove(&self) -> Result<(), String> {
         match &self.room {
             Room::Directory(_) => {
-                let path = create::unfinished(&self.room.copy(self.key));
+                let path = replica_files::unfinished(&self.room.copy(self.key));
                 create::remove(&path).map_err(|error| format!("cannot remove {}: {error}", path.display()))
             }
             Room::Thin(room) => {
@@ -123,7 +124,7 @@ impl NewCopy {
     }
 
     fn begin_file(&self) -> Result<Content, String> {
-        let path = create::unfinished(&self.room.copy(self.key));
+        let path = replica_files::unfinished(&self.room.copy(self.key));
         let directory = path.parent().unwrap_or(Path::new("/"));
         let told = |doing: &'static str, path: &Path| {
             let path = path.display().to_string();
@@ -210,7 +211,7 @@ impl NewCopy {
                 let path = self.room.copy(self.key);
                 let directory = path.parent().unwrap_or(Path::new("/"));
                 failpoint::point("recopy-to-name");
-                fs::rename(create::unfinished(&path), &path)
+                fs::rename(replica_files::unfinished(&path), &path)
                     .and_then(|()| file::fsync_dir(directory))
                     .map_err(|error| format!("cannot name {}: {error}", path.display()))
             }

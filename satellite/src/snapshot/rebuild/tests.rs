@@ -10,10 +10,10 @@ use stor_replication::snapshot_rebuild::{Digest, Target as _};
 use uuid::Uuid;
 
 use super::*;
+use crate::desired::snapshots::{Holder as Theirs, WantedCopy};
 use crate::desired::{WantedReplica, Wish};
+use crate::pool::file::replica_files;
 use crate::replica_server::Server;
-use crate::snapshot::create;
-use crate::snapshot::file_pool::{CopyWish, Holder as Theirs, WantedCopy};
 
 static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| Authority::generate().unwrap());
 
@@ -146,7 +146,7 @@ async fn what_another_node_holds_is_held_here_whatever_was_there() {
     let own = tempfile::tempdir_in("/var/tmp").unwrap();
     fs::create_dir(own.path().join(volume().to_string())).unwrap();
     // Of an attempt that was cut short, and longer than it should be.
-    let unfinished = create::unfinished(&path(own.path(), key(2, 7)));
+    let unfinished = replica_files::unfinished(&path(own.path(), key(2, 7)));
     fs::write(&unfinished, [content(33), content(44)].concat()).unwrap();
     let desired = desired(vec![(key(1, 7), holder.wanted(1)), (key(2, 7), holder.wanted(2))]);
     let rooms = rooms(own.path());
@@ -176,7 +176,7 @@ fn what_a_failed_flush_has_left_is_not_gone_on_with() {
     put(own.path(), key(2, 7), &[]);
     let all = ByteRange::new(0, SIZE as u64);
     for (spoiled, zeroes) in [(false, 7), (true, 20)] {
-        fs::write(create::unfinished(&left), content(10)).unwrap();
+        fs::write(replica_files::unfinished(&left), content(10)).unwrap();
         let room = Room::Directory(own.path().to_owned());
         let mut new = NewCopy::new(&room, key(1, 7), SIZE as u64, Vec::new(), spoiled);
         new.begin().unwrap();

@@ -5,21 +5,22 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use stor_device::Choice;
 use stor_replication::ids::{CacheId, Lineage, ReplicaId, VolumeId};
-use stor_replication::replica::Copied;
+use stor_replication::range::BLOCK;
+use stor_replication::time::Time;
 use tempfile::TempDir;
 use uuid::Uuid;
 
-use super::blocking::name;
 use super::*;
 use crate::peer_tls::Peers;
 use crate::pool::backing::Room;
-use crate::replica_server::event_loop::{ForReplica, Key, Loop, Slot};
+use crate::pool::file::replica_files;
 use crate::replica_server::{ReplicaSpec, Shared as ServerShared};
+use crate::snapshot::copy_on_write::MOVING;
 use crate::snapshot::create;
 
 const MIB: u64 = 1 << 20;
@@ -65,7 +66,7 @@ impl<'a> Bench<'a> {
         let listener = reactor.register(listener.into()).unwrap();
         let spec = spec(pool.path());
         shared.lock().unwrap().wanted = Some(vec![spec.clone()]);
-        let copy = create::path_of(&spec.data, SNAPSHOT, spec.replica);
+        let copy = replica_files::snapshot_path(&spec.data, SNAPSHOT, spec.replica);
         let mut bench = Self {
             server: Loop::new(reactor, listener, shared, Peers::default()),
             copy: copy.clone(),
@@ -123,7 +124,7 @@ impl<'a> Bench<'a> {
         );
         assert_eq!(copy.len() as u64, SIZE);
         assert!(copy[..mib] == content(0) && copy[last..] == content(last as u64));
-        assert!(!create::unfinished(&self.copy).exists());
+        assert!(!replica_files::unfinished(&self.copy).exists());
     }
 }
 
@@ -138,15 +139,15 @@ fn a_volume_that_is_discarded_takes_little_memory_and_its_copy_is_whole() {
     for part in 0..3 {
         bench.discard(part, ByteRange::new(part * 32 * MIB, 32 * MIB));
     }
-    let moving = |served: &Served| served.fillings.all[0].lacking.moving();
+    let moving = |served: &Served| served.fillings.moving();
     assert_eq!(moving(bench.served()), MOVING);
     bench.discard(3, ByteRange::new(SIZE - 4096, 4096));
     assert_eq!(
         moving(bench.served()),
-        MOVING + UNIT,
+        MOVING + BLOCK,
         "a small one does not stand in line"
     );
-    assert_eq!(bench.served().fillings.waiting.len(), 4);
+    assert_eq!(bench.served().fillings.waiting().len(), 4);
     bench.until(is_idle);
     bench.assert_whole();
     let data = fs::read(pool.path().join("r1.data")).unwrap();
@@ -160,14 +161,16 @@ fn a_write_that_waits_for_long_costs_the_snapshot_and_not_the_volume() {
     bench.discard(0, ByteRange::new(0, 4096));
     bench.server.end_patience(key());
     let fillings = &mut bench.served().fillings;
-    assert!(fillings.patience_ends().is_some() && fillings.all.len() == 1);
-    fillings.waiting[0].since = Time::default();
+    assert!(fillings.patience_ends().is_some() && fillings.progress().len() == 1);
+    fillings.waiting()[0].since = Time::default();
     bench.server.end_patience(key());
-    let fillings = &bench.served().fillings;
-    assert!(fillings.all.is_empty() && fillings.waiting.is_empty());
+    let fillings = &mut bench.served().fillings;
+    assert!(fillings.progress().is_empty() && fillings.waiting().is_empty());
     bench.until(is_idle);
     assert!(!bench.copy.exists());
-    let left = fs::metadata(create::unfinished(&bench.copy)).unwrap().len();
+    let left = fs::metadata(replica_files::unfinished(&bench.copy))
+        .unwrap()
+        .len();
     assert_eq!(left, 0, "it keeps its space");
 }
 
@@ -201,7 +204,7 @@ fn a_full_pool_has_room_as_long_as_copies_can_go() {
     let mut bench = Bench::new(&pool, &shared);
     assert!(bench.server.can_make_room(key()));
     bench.server.make_room(key());
-    assert!(bench.served().fillings.all.is_empty());
+    assert!(bench.served().fillings.progress().is_empty());
     assert!(bench.server.can_make_room(key()), "it is being emptied");
     bench.until(is_idle);
     assert!(!bench.server.can_make_room(key()));
@@ -216,23 +219,4 @@ fn no_more_room_is_promised_than_the_replica_takes() {
     bench.until(|server| server.promised_beside(key()) <= MIB);
     bench.until(is_idle);
     assert_eq!(bench.server.promised_beside(key()), 0);
-}
-
-#[test]
-fn of_a_copy_that_can_not_be_named_nothing_is_left_and_nothing_is_cut_short() {
-    let pool = TempDir::new().unwrap();
-    let (copy, other) = (pool.path().join("s1.r1.data"), pool.path().join("other"));
-    let unfinished = create::unfinished(&copy);
-    fs::write(&unfinished, [1; 4096]).unwrap();
-    fs::hard_link(&unfinished, &other).unwrap();
-    fs::create_dir(&copy).unwrap();
-    let open = || OwnedFd::from(File::open(&other).unwrap());
-    name(open(), &copy).unwrap_err();
-    assert!(!unfinished.exists());
-    assert_eq!(fs::read(&other).unwrap().len(), 4096);
-    fs::remove_dir(&copy).unwrap();
-    fs::rename(&other, &unfinished).unwrap();
-    let file = File::open(&unfinished).unwrap();
-    name(file.into(), &copy).unwrap();
-    assert_eq!(fs::read(&copy).unwrap().len(), 4096);
 }

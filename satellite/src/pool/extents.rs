@@ -2,26 +2,14 @@
 //! have to read for it, and waits for a disk that hangs.
 //!
 //! A hole reads as zeroes; space that is reserved and was never written counts as one. Whatever is not known
-//! (a file system without holes, an error, a file that is too short) is data. Block devices have nobody to ask: they are read.
+//! (a file system without holes, an error, a file that is too short) is data.
 
 use std::os::fd::AsFd;
 
-use rustix::fs::{FileType, SeekFrom, fstat, seek};
+use rustix::fs::{SeekFrom, fstat, seek};
 use rustix::io::Errno;
 use stor_replication::extents::{Extent, MAX_EXTENTS};
 use stor_replication::range::{ByteRange, SECTOR};
-
-use super::zero_detect;
-
-/// As [`find`], and on a block device what reads as zeroes.
-pub(crate) fn look(file: impl AsFd, range: ByteRange) -> Vec<Extent> {
-    let is_device = fstat(&file).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_block_device());
-    if is_device {
-        zero_detect::find(file, range)
-    } else {
-        find(file, range)
-    }
-}
 
 /// The extents of a range from its beginning on: at most [`MAX_EXTENTS`], ended early where the file system
 /// gives no answer. Lengths are whole sectors: a part of one that holds data makes it data.
