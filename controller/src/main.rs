@@ -1,6 +1,5 @@
 //! `stor-controller`: one controller of a Stor cluster.
 
-use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -216,16 +215,9 @@ fn main() -> ExitCode {
             "info,openraft=error,rustls=error"
         }
     };
-    let wanted = std::env::var("STOR_LOG").unwrap_or_else(|_| usual.to_owned());
-    let filter = match tracing_subscriber::EnvFilter::try_new(&wanted) {
-        Ok(filter) => filter,
-        Err(error) => return last_word(&format!("STOR_LOG={wanted:?} is no log filter: {error}")),
-    };
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_ansi(std::io::stderr().is_terminal())
-        .with_writer(std::io::stderr)
-        .init();
+    if let Err(error) = stor_host::logging::init(usual) {
+        return last_word(&error.to_string());
+    }
     // Two threads carry a controller of thousands of volumes; more would only cost memory. The API has its own.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

@@ -11,12 +11,12 @@ use stor_raft::{Origin, RestoreError, Timing, who_listens};
 use thiserror::Error;
 use uuid::Uuid;
 
+use crate::server::{self, StartError};
+use crate::settings::{Settings, SettingsError, Wanted};
 use stor_catalogue::command::NewHistory;
 use stor_catalogue::{Action, Catalogue, Command, Refused, ca};
 use stor_cluster::cluster::{Trouble, now};
-use stor_cluster::security::credentials;
-use crate::server::{self, StartError};
-use crate::settings::{Settings, SettingsError, Wanted};
+use stor_cluster::credentials;
 
 /// The database out of the file, until it is taken.
 const DRAFT: &str = "restore.tmp";
@@ -129,7 +129,7 @@ async fn begin(
     of: &Description,
     timing: Timing,
 ) -> Result<(), FailedRestore> {
-    let papers = credentials::open(dir, settings).map_err(StartError::from)?;
+    let papers = credentials::open(dir, &settings.subject()).map_err(StartError::from)?;
     let node = server::open(dir, settings, &papers, timing)
         .await
         .map_err(StartError::from)?;

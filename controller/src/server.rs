@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stor_catalogue::feature_version;
 use stor_pki::JoinToken;
 use stor_raft::{
     InitializeError, JoinError, Node, OpenError, Options, PeerHandler, ProposeError, ServeError, Timing,
@@ -16,15 +17,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use uuid::Uuid;
 
+use crate::settings::{Settings, SettingsError};
 use stor_catalogue::{Action, Catalogue, Command, Refused};
 use stor_cluster::cluster::{Cluster, now};
-use stor_cluster::security::credentials::{self, IdentityError, Papers};
-use stor_rest::{Entrance, Front, app};
-use crate::settings::{Settings, SettingsError};
+use stor_cluster::credentials::{self, IdentityError, Papers};
 use stor_cluster::security::signing_key::{self, SigningKeyError};
-use stor_rest::runtime::Threads;
-use stor_cluster::{upgrade, reconcile, session};
-use stor_cluster::security::{enrollment, signing_key_sync, ca_rotation};
+use stor_cluster::security::{ca_rotation, enrollment, signing_key_sync};
+use stor_cluster::{reconcile, session, upgrade};
+use stor_rest::Threads;
+use stor_rest::{Entrance, app};
 
 /// Requests under way when the process ends get this long.
 const DRAIN: Duration = Duration::from_secs(3);
@@ -135,7 +136,13 @@ impl StartError {
 /// Makes a cluster of one. Continues what an earlier attempt left; not cancel-safe: await it to the end.
 pub async fn init(dir: &Path, settings: Settings, timing: Timing) -> Result<Settings, StartError> {
     credentials::make(dir)?;
-    let node = open(dir, &settings, &credentials::open(dir, &settings)?, timing).await?;
+    let node = open(
+        dir,
+        &settings,
+        &credentials::open(dir, &settings.subject())?,
+        timing,
+    )
+    .await?;
     let done = async {
         if !node.is_initialized().await {
             node.initialize().await?;
@@ -150,7 +157,9 @@ pub async fn init(dir: &Path, settings: Settings, timing: Timing) -> Result<Sett
         let command = Command {
             at: now(),
             by: None,
-            action: Action::RaiseLevel { to: upgrade::NEWEST },
+            action: Action::RaiseLevel {
+                to: feature_version::NEWEST,
+            },
         };
         node.propose(command).await.map_err(StartError::Init)??;
         let command = Command {
@@ -184,7 +193,7 @@ pub async fn join(
     let seeds: Vec<String> = seeds.iter().map(|seed| stor_pki::bare(seed).to_owned()).collect();
     // Before the token is used.
     check_ports(settings.api_listen, settings.peer_listen).await?;
-    credentials::join(dir, &settings, &seeds, token).await?;
+    credentials::join(dir, &settings.subject(), &seeds, token).await?;
     let running = start(dir, &settings, timing).await?;
     let joined = stor_raft::join(&seeds, &settings.peer(), &running.cluster.papers.trust).await;
     let complete = match joined {
@@ -213,7 +222,7 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
     let api_address = api
         .local_addr()
         .map_err(|source| StartError::Api { address, source })?;
-    let papers = Arc::new(credentials::open(dir, settings)?);
+    let papers = Arc::new(credentials::open(dir, &settings.subject())?);
     let node = open(dir, settings, &papers, timing).await?;
     let signer = match signing_key::open(dir) {
         Ok(signer) => signer,
@@ -247,7 +256,7 @@ pub async fn start(dir: &Path, settings: &Settings, timing: Timing) -> Result<Ru
         Arc::clone(&papers),
         settings.policy,
     ));
-    let front = Arc::new(Front::new(Arc::clone(&cluster), threads.handle().clone()));
+    let front = Arc::new(stor_rest::front(Arc::clone(&cluster), threads.handle().clone()));
     let stop = cluster.stopping.clone();
     let handler: Arc<dyn PeerHandler> = Arc::clone(&front) as Arc<dyn PeerHandler>;
     let satellites = Routes::new(session::Measured::new(Arc::clone(&cluster)))

@@ -1,12 +1,13 @@
 //! Who a controller is: `controller.json` in its directory, written by `init` and `join`, read by `run`.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::fs::{self, Permissions};
+use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use stor_cluster::credentials::Subject;
 use stor_raft::PeerInfo;
 use thiserror::Error;
 use uuid::Uuid;
@@ -184,6 +185,34 @@ impl Wanted {
 }
 
 impl Settings {
+    /// The subject of this controller's certificate.
+    pub fn subject(&self) -> Subject {
+        let host = |address: &str| {
+            let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+            host.trim_start_matches('[').trim_end_matches(']').to_owned()
+        };
+        let listens =
+            |address: SocketAddr| (!address.ip().is_unspecified()).then(|| address.ip().to_string());
+        let mut hosts = vec![
+            host(&self.api_address),
+            host(&self.peer_address),
+            "localhost".to_owned(),
+            "127.0.0.1".to_owned(),
+            "::1".to_owned(),
+        ];
+        hosts.extend(
+            [self.api_listen, self.peer_listen]
+                .into_iter()
+                .filter_map(listens),
+        );
+        hosts.sort();
+        hosts.dedup();
+        Subject {
+            name: self.name.clone(),
+            hosts,
+        }
+    }
+
     /// The settings of a directory that was set up to the end.
     pub fn load(dir: &Path) -> Result<Self, SettingsError> {
         match Self::read(dir)? {
@@ -304,20 +333,13 @@ impl Settings {
 
     /// The old content or the new one after a crash, never a part.
     fn store(&self, dir: &Path) -> Result<(), SettingsError> {
-        let (path, draft) = (dir.join(FILE), dir.join(DRAFT));
+        let path = dir.join(FILE);
         let mut text = serde_json::to_vec_pretty(self).map_err(|source| SettingsError::Damaged {
             path: path.clone(),
             source,
         })?;
         text.push(b'\n');
-        let write = || {
-            let mut file = File::create(&draft)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            fs::rename(&draft, &path)?;
-            File::open(dir)?.sync_all()
-        };
-        write().map_err(io_error("cannot write", &path))
+        stor_host::atomic_file::replace(&path, &text, 0o666).map_err(io_error("cannot write", &path))
     }
 }
 

@@ -9,11 +9,11 @@
 
 use std::collections::BTreeSet;
 
+use crate::load::Loading;
 use serde::{Deserialize, Serialize};
 use sqlx::{FromRow, SqliteConnection};
 use stor_pki::{Believed, KeyId, Revoked};
 
-use super::load::Result;
 use super::sql;
 
 /// Keys of one tenant's nodes, and of the cluster's own: those that are remembered as worth nothing, and those in use, so that
@@ -43,66 +43,76 @@ pub struct Authority {
 }
 
 /// The authorities that are believed, the one that issues first. None: the one that the controllers have in their files.
-pub async fn authorities(conn: &mut SqliteConnection) -> Result<Vec<Authority>> {
-    sqlx::query_as(sql::AUTHORITIES).fetch_all(conn).await
+pub fn authorities(conn: &mut SqliteConnection) -> Loading<'_, Vec<Authority>> {
+    Box::pin(async move { sqlx::query_as(sql::AUTHORITIES).fetch_all(conn).await })
 }
 
 /// Certificate of the authority that is to issue next, PEM: every controller keeps its key.
-pub async fn next(conn: &mut SqliteConnection) -> Result<Option<String>> {
-    sqlx::query_scalar(sql::NEXT_AUTHORITY).fetch_optional(conn).await
+pub fn next(conn: &mut SqliteConnection) -> Loading<'_, Option<String>> {
+    Box::pin(async move { sqlx::query_scalar(sql::NEXT_AUTHORITY).fetch_optional(conn).await })
 }
 
 /// Whether another authority has taken the place of this one (PEM).
-pub async fn is_former(conn: &mut SqliteConnection, certificate: &str) -> Result<bool> {
-    sqlx::query_scalar(sql::IS_FORMER_AUTHORITY)
-        .bind(certificate)
-        .fetch_one(conn)
-        .await
+pub fn is_former<'a>(conn: &'a mut SqliteConnection, certificate: &'a str) -> Loading<'a, bool> {
+    Box::pin(async move {
+        sqlx::query_scalar(sql::IS_FORMER_AUTHORITY)
+            .bind(certificate)
+            .fetch_one(conn)
+            .await
+    })
 }
 
 /// Keys that are worth nothing any more.
-pub async fn revoked(conn: &mut SqliteConnection) -> Result<Revoked> {
-    let keys: Vec<String> = sqlx::query_scalar(sql::REVOKED).fetch_all(conn).await?;
-    Ok(keys.into_iter().map(KeyId).collect())
+pub fn revoked(conn: &mut SqliteConnection) -> Loading<'_, Revoked> {
+    Box::pin(async move {
+        let keys: Vec<String> = sqlx::query_scalar(sql::REVOKED).fetch_all(conn).await?;
+        Ok(keys.into_iter().map(KeyId).collect())
+    })
 }
 
 /// Whom everybody is to believe; `issuing`: the authority of this controller's file, which counts where the catalogue names none.
-pub async fn believed(conn: &mut SqliteConnection, issuing: &str) -> Result<Believed> {
-    let known = authorities(conn).await?;
-    let read = |text: &str| stor_pki::certificate_from_pem(text);
-    let mut certificates: Vec<_> = known.iter().filter_map(|one| read(&one.certificate)).collect();
-    if certificates.is_empty() {
-        certificates.extend(read(issuing));
-    }
-    Ok(Believed {
-        authorities: certificates,
-        bridge: known.first().and_then(|one| read(one.bridge.as_deref()?)),
-        revoked: revoked(conn).await?,
+pub fn believed<'a>(conn: &'a mut SqliteConnection, issuing: &'a str) -> Loading<'a, Believed> {
+    Box::pin(async move {
+        let known = authorities(conn).await?;
+        let read = |text: &str| stor_pki::certificate_from_pem(text);
+        let mut certificates: Vec<_> = known.iter().filter_map(|one| read(&one.certificate)).collect();
+        if certificates.is_empty() {
+            certificates.extend(read(issuing));
+        }
+        Ok(Believed {
+            authorities: certificates,
+            bridge: known.first().and_then(|one| read(one.bridge.as_deref()?)),
+            revoked: revoked(conn).await?,
+        })
     })
 }
 
 /// Nodes that have a certificate, though they may not have been heard yet.
-pub async fn joined(conn: &mut SqliteConnection) -> Result<BTreeSet<String>> {
-    let names: Vec<String> = sqlx::query_scalar(sql::JOINED_NODES).fetch_all(conn).await?;
-    Ok(names.into_iter().collect())
+pub fn joined(conn: &mut SqliteConnection) -> Loading<'_, BTreeSet<String>> {
+    Box::pin(async move {
+        let names: Vec<String> = sqlx::query_scalar(sql::JOINED_NODES).fetch_all(conn).await?;
+        Ok(names.into_iter().collect())
+    })
 }
 
 /// Names of tokens that are good at `at` and know the controllers by another authority than `issuing` (its fingerprint):
 /// of the API, and of tenants whose nodes join.
-pub async fn tokens_of_others(
-    conn: &mut SqliteConnection,
-    issuing: &str,
-    at: &str,
-) -> Result<(Vec<String>, Vec<String>)> {
-    let api = sqlx::query_scalar(sql::API_TOKENS_OF_OTHERS)
-        .bind(issuing)
-        .bind(at)
-        .fetch_all(&mut *conn)
-        .await?;
-    let tenants = sqlx::query_scalar(sql::TENANT_TOKENS_OF_OTHERS)
-        .bind(issuing)
-        .bind(at)
-        .fetch_all(conn)
-        .await?;
-    Ok((api, tenants))
+pub fn tokens_of_others<'a>(
+    conn: &'a mut SqliteConnection,
+    issuing: &'a str,
+    at: &'a str,
+) -> Loading<'a, (Vec<String>, Vec<String>)> {
+    Box::pin(async move {
+        let api = sqlx::query_scalar(sql::API_TOKENS_OF_OTHERS)
+            .bind(issuing)
+            .bind(at)
+            .fetch_all(&mut *conn)
+            .await?;
+        let tenants = sqlx::query_scalar(sql::TENANT_TOKENS_OF_OTHERS)
+            .bind(issuing)
+            .bind(at)
+            .fetch_all(conn)
+            .await?;
+        Ok((api, tenants))
+    })
 }

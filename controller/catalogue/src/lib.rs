@@ -5,11 +5,14 @@
 //! [`Reply`] out, no clock and no random numbers, so that replaying a log gives the same database again.
 //! Reading is in [`load`]. What satellites observe (heartbeats, free space, progress) is not here.
 
-pub mod ca;
 pub mod api_token;
 mod apply;
+pub mod audit;
+pub mod ca;
 pub mod command;
+pub mod feature_version;
 pub mod load;
+mod mutations;
 pub mod outcome;
 pub mod row;
 pub mod scrub;
@@ -18,6 +21,10 @@ mod sql;
 pub mod tenant;
 #[cfg(test)]
 mod tests;
+
+// For the test fixture, which other crates compile too.
+#[cfg(test)]
+extern crate self as stor_catalogue;
 
 use sqlx::SqliteConnection;
 use sqlx::migrate::Migrator;

@@ -81,7 +81,7 @@ pub struct Scrub {
     pub remaining: u32,
     /// Of those found, places that some copy can't read while all others agree.
     pub unreadable: u32,
-    /// Places in which copies differed when it began; `None` if that was below [`stor_cluster::upgrade::DIFFERENCES_KEPT`].
+    /// Places in which copies differed when it began; `None` if that was below [`crate::feature_version::DIFFERENCES_KEPT`].
     pub inherited: Option<u32>,
     /// When it began.
     pub begun: String,

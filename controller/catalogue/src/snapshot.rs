@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
+use crate::load::Loading;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Error, FromRow, Row, SqliteConnection};
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
@@ -330,41 +331,45 @@ pub enum Which<'a> {
 }
 
 /// Snapshots in the order in which they were asked for.
-pub async fn snapshots(conn: &mut SqliteConnection, which: Which<'_>) -> Result<Vec<Snapshot>> {
-    let query = match which {
-        Which::All => sqlx::query_scalar(sql::SNAPSHOT_IDS),
-        Which::Moving => sqlx::query_scalar(sql::SNAPSHOT_IDS_MOVING),
-        Which::Of(volume) => sqlx::query_scalar(sql::SNAPSHOT_IDS_OF).bind(volume.to_string()),
-        Which::Named(volume) => sqlx::query_scalar(sql::SNAPSHOT_IDS_NAMED).bind(volume),
-        Which::On(node) => sqlx::query_scalar(sql::SNAPSHOT_IDS_ON).bind(node),
-        Which::Clones => sqlx::query_scalar(sql::SNAPSHOT_IDS_CLONES),
-        Which::Uneven => sqlx::query_scalar(sql::SNAPSHOT_IDS_UNEVEN),
-        Which::At(node, pool) => sqlx::query_scalar(sql::SNAPSHOT_IDS_AT).bind(node).bind(pool),
-        Which::Batch(batch) => sqlx::query_scalar(sql::SNAPSHOT_IDS_BATCH).bind(batch.to_string()),
-        Which::Listed(ids) => {
-            let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
-            return load(conn, &ids).await;
-        }
-    };
-    let ids: Vec<String> = query.fetch_all(&mut *conn).await?;
-    load(conn, &ids).await
+pub fn snapshots<'a>(conn: &'a mut SqliteConnection, which: Which<'a>) -> Loading<'a, Vec<Snapshot>> {
+    Box::pin(async move {
+        let query = match which {
+            Which::All => sqlx::query_scalar(sql::SNAPSHOT_IDS),
+            Which::Moving => sqlx::query_scalar(sql::SNAPSHOT_IDS_MOVING),
+            Which::Of(volume) => sqlx::query_scalar(sql::SNAPSHOT_IDS_OF).bind(volume.to_string()),
+            Which::Named(volume) => sqlx::query_scalar(sql::SNAPSHOT_IDS_NAMED).bind(volume),
+            Which::On(node) => sqlx::query_scalar(sql::SNAPSHOT_IDS_ON).bind(node),
+            Which::Clones => sqlx::query_scalar(sql::SNAPSHOT_IDS_CLONES),
+            Which::Uneven => sqlx::query_scalar(sql::SNAPSHOT_IDS_UNEVEN),
+            Which::At(node, pool) => sqlx::query_scalar(sql::SNAPSHOT_IDS_AT).bind(node).bind(pool),
+            Which::Batch(batch) => sqlx::query_scalar(sql::SNAPSHOT_IDS_BATCH).bind(batch.to_string()),
+            Which::Listed(ids) => {
+                let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
+                return load(conn, &ids).await;
+            }
+        };
+        let ids: Vec<String> = query.fetch_all(&mut *conn).await?;
+        load(conn, &ids).await
+    })
 }
 
 /// One snapshot.
-pub async fn snapshot(conn: &mut SqliteConnection, id: SnapshotId) -> Result<Option<Snapshot>> {
-    Ok(load(conn, &[id.to_string()]).await?.pop())
+pub fn snapshot(conn: &mut SqliteConnection, id: SnapshotId) -> Loading<'_, Option<Snapshot>> {
+    Box::pin(async move { Ok(load(conn, &[id.to_string()]).await?.pop()) })
 }
 
 /// The snapshot of that name: one that is there or will be before one that failed, later ones first.
-pub async fn snapshot_named(
-    conn: &mut SqliteConnection,
-    volume: &str,
-    name: &str,
-) -> Result<Option<Snapshot>> {
-    let mut found = snapshots(conn, Which::Named(volume)).await?;
-    found.retain(|snapshot| snapshot.name == name);
-    found.sort_by_key(|snapshot| (snapshot.is_live(), snapshot.queued));
-    Ok(found.pop())
+pub fn snapshot_named<'a>(
+    conn: &'a mut SqliteConnection,
+    volume: &'a str,
+    name: &'a str,
+) -> Loading<'a, Option<Snapshot>> {
+    Box::pin(async move {
+        let mut found = snapshots(conn, Which::Named(volume)).await?;
+        found.retain(|snapshot| snapshot.name == name);
+        found.sort_by_key(|snapshot| (snapshot.is_live(), snapshot.queued));
+        Ok(found.pop())
+    })
 }
 
 async fn load(conn: &mut SqliteConnection, ids: &[String]) -> Result<Vec<Snapshot>> {
@@ -389,41 +394,53 @@ async fn load(conn: &mut SqliteConnection, ids: &[String]) -> Result<Vec<Snapsho
 }
 
 /// Where the replicas that a node is to make have their first data from.
-pub async fn sources_on(conn: &mut SqliteConnection, node: &str) -> Result<Vec<Source>> {
-    sqlx::query_as(sql::SOURCES_ON).bind(node).fetch_all(conn).await
+pub fn sources_on<'a>(conn: &'a mut SqliteConnection, node: &'a str) -> Loading<'a, Vec<Source>> {
+    Box::pin(async move { sqlx::query_as(sql::SOURCES_ON).bind(node).fetch_all(conn).await })
 }
 
 /// How many replicas are still to be made of a snapshot.
-pub async fn users_of(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Result<u64> {
-    sqlx::query_scalar(sql::SOURCE_USERS)
-        .bind(snapshot.to_string())
-        .fetch_one(conn)
-        .await
+pub fn users_of(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Loading<'_, u64> {
+    Box::pin(async move {
+        sqlx::query_scalar(sql::SOURCE_USERS)
+            .bind(snapshot.to_string())
+            .fetch_one(conn)
+            .await
+    })
 }
 
 /// The volume a volume was made a copy of.
-pub async fn clone_of(conn: &mut SqliteConnection, volume: VolumeId) -> Result<Option<String>> {
-    Ok(sqlx::query_scalar::<_, Option<String>>(sql::CLONE_OF)
-        .bind(volume.to_string())
-        .fetch_optional(conn)
-        .await?
-        .flatten())
+pub fn clone_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Option<String>> {
+    Box::pin(async move {
+        Ok(sqlx::query_scalar::<_, Option<String>>(sql::CLONE_OF)
+            .bind(volume.to_string())
+            .fetch_optional(conn)
+            .await?
+            .flatten())
+    })
 }
 
 /// The snapshot a volume was made of.
-pub async fn source_of(conn: &mut SqliteConnection, volume: VolumeId) -> Result<Option<String>> {
-    Ok(sqlx::query_scalar::<_, Option<String>>(sql::VOLUME_SOURCE)
-        .bind(volume.to_string())
-        .fetch_optional(conn)
-        .await?
-        .flatten())
+pub fn source_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Option<String>> {
+    Box::pin(async move {
+        Ok(sqlx::query_scalar::<_, Option<String>>(sql::VOLUME_SOURCE)
+            .bind(volume.to_string())
+            .fetch_optional(conn)
+            .await?
+            .flatten())
+    })
 }
 
 /// Copies on a node, or in one of its pools.
-pub async fn copies_at(conn: &mut SqliteConnection, node: &str, pool: Option<&str>) -> Result<u64> {
-    sqlx::query_scalar(sql::COUNT_COPIES)
-        .bind(node)
-        .bind(pool)
-        .fetch_one(conn)
-        .await
+pub fn copies_at<'a>(
+    conn: &'a mut SqliteConnection,
+    node: &'a str,
+    pool: Option<&'a str>,
+) -> Loading<'a, u64> {
+    Box::pin(async move {
+        sqlx::query_scalar(sql::COUNT_COPIES)
+            .bind(node)
+            .bind(pool)
+            .fetch_one(conn)
+            .await
+    })
 }

@@ -1,5 +1,6 @@
 //! Tenants: client clusters and teams, what they may use, and what they do.
 
+use crate::load::Loading;
 use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
@@ -90,20 +91,22 @@ impl Tenant {
 }
 
 /// One tenant.
-pub async fn tenant(conn: &mut SqliteConnection, name: &str) -> Result<Option<Tenant>> {
-    sqlx::query_as(sql::TENANT).bind(name).fetch_optional(conn).await
+pub fn tenant<'a>(conn: &'a mut SqliteConnection, name: &'a str) -> Loading<'a, Option<Tenant>> {
+    Box::pin(async move { sqlx::query_as(sql::TENANT).bind(name).fetch_optional(conn).await })
 }
 
 /// All tenants, by name.
-pub async fn all(conn: &mut SqliteConnection) -> Result<Vec<Tenant>> {
-    tenants(conn, "", u64::MAX).await
+pub fn all(conn: &mut SqliteConnection) -> Loading<'_, Vec<Tenant>> {
+    Box::pin(async move { tenants(conn, "", u64::MAX).await })
 }
 
 /// Tenants after `after`, by name.
-pub async fn tenants(conn: &mut SqliteConnection, after: &str, limit: u64) -> Result<Vec<Tenant>> {
-    sqlx::query_as(sql::TENANTS)
-        .bind(after)
-        .bind(integer(limit))
-        .fetch_all(conn)
-        .await
+pub fn tenants<'a>(conn: &'a mut SqliteConnection, after: &'a str, limit: u64) -> Loading<'a, Vec<Tenant>> {
+    Box::pin(async move {
+        sqlx::query_as(sql::TENANTS)
+            .bind(after)
+            .bind(integer(limit))
+            .fetch_all(conn)
+            .await
+    })
 }

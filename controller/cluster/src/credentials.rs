@@ -7,7 +7,6 @@
 //!   nothing, for nobody believes it, and whoever begins again makes another one.
 //! * `identity.pem`: this controller's key and certificate, and whom it believes.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -18,8 +17,6 @@ use stor_pki::{
 };
 use thiserror::Error;
 use tokio::sync::watch;
-
-use stor_controller::settings::Settings;
 
 const AUTHORITY: &str = "authority.pem";
 const NEXT: &str = "authority-next.pem";
@@ -73,6 +70,15 @@ pub enum IdentityError {
     Join(#[from] stor_pki::JoinError),
 }
 
+/// The subject of a controller's certificate.
+#[derive(Clone, Debug)]
+pub struct Subject {
+    /// The controller's name.
+    pub name: String,
+    /// The host names and addresses under which it is reached.
+    pub hosts: Vec<String>,
+}
+
 /// What a controller shows, and what it makes certificates with.
 #[derive(Debug)]
 pub struct Papers {
@@ -81,7 +87,7 @@ pub struct Papers {
     /// Held by whoever looks up what the catalogue says and changes the files after it.
     pub files: tokio::sync::Mutex<()>,
     dir: PathBuf,
-    settings: Settings,
+    subject: Subject,
     issuing: RwLock<Issuing>,
     changes: watch::Sender<u64>,
 }
@@ -155,7 +161,7 @@ impl Papers {
         let authority = successor.clone().unwrap_or(now.authority);
         let kept = shown.believing(&believed).filter(|_| !due);
         let is_new = kept.is_none();
-        let credentials = kept.map_or_else(|| issue(&self.settings, &authority, &believed), Ok)?;
+        let credentials = kept.map_or_else(|| issue(&self.subject, &authority, &believed), Ok)?;
         credentials.store(&self.dir.join(IDENTITY))?;
         if is_new {
             tracing::info!("the controller has a new certificate");
@@ -178,35 +184,11 @@ impl Papers {
             return Ok(());
         }
         let Issuing { authority, believed } = self.issuing();
-        let credentials = issue(&self.settings, &authority, &believed)?;
+        let credentials = issue(&self.subject, &authority, &believed)?;
         credentials.store(&self.dir.join(IDENTITY))?;
         tracing::info!("the controller has a new certificate");
         Ok(self.trust.replace(credentials)?)
     }
-}
-
-/// Names and addresses under which a controller is reached.
-fn hosts(settings: &Settings) -> Vec<String> {
-    let host = |address: &str| {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        host.trim_start_matches('[').trim_end_matches(']').to_owned()
-    };
-    let listens = |address: SocketAddr| (!address.ip().is_unspecified()).then(|| address.ip().to_string());
-    let mut hosts = vec![
-        host(&settings.api_address),
-        host(&settings.peer_address),
-        "localhost".to_owned(),
-        "127.0.0.1".to_owned(),
-        "::1".to_owned(),
-    ];
-    hosts.extend(
-        [settings.api_listen, settings.peer_listen]
-            .into_iter()
-            .filter_map(listens),
-    );
-    hosts.sort();
-    hosts.dedup();
-    hosts
 }
 
 /// The authority that is to issue certificates next. One that is damaged is sent again.
@@ -269,7 +251,7 @@ pub fn make_anew(dir: &Path, from: Option<&Path>) -> Result<(), IdentityError> {
 /// For a further controller: asks the cluster at `seeds` for both, with a token. Not again where they are there.
 pub async fn join(
     dir: &Path,
-    settings: &Settings,
+    subject: &Subject,
     seeds: &[String],
     token: &JoinToken,
 ) -> Result<(), IdentityError> {
@@ -278,8 +260,8 @@ pub async fn join(
         return Ok(());
     }
     let key = PrivateKey::open(&dir.join(KEY))?;
-    let who = Identity::controller(&settings.name);
-    let credentials = ask(seeds, token, &who, &key, &hosts(settings)).await?;
+    let who = Identity::controller(&subject.name);
+    let credentials = ask(seeds, token, &who, &key, &subject.hosts).await?;
     let trust = Trust::new(credentials.clone())?;
     let authority = stor_pki::authority(seeds, &trust, &who, JOIN).await?;
     credentials.store(&dir.join(IDENTITY))?;
@@ -307,7 +289,7 @@ async fn ask(
 }
 
 /// What a controller that was made or has joined shows. Its certificate is made here, when there is none or it is due.
-pub fn open(dir: &Path, settings: &Settings) -> Result<Papers, IdentityError> {
+pub fn open(dir: &Path, subject: &Subject) -> Result<Papers, IdentityError> {
     let path = dir.join(AUTHORITY);
     let mut authority = authority(&path)?.ok_or(IdentityError::Missing { path })?;
     let known = Credentials::load(&dir.join(IDENTITY));
@@ -324,9 +306,9 @@ pub fn open(dir: &Path, settings: &Settings) -> Result<Papers, IdentityError> {
         Ok(old) => {
             let known = old.map(|old| old.believed().clone());
             let known = known.filter(|known| known.authorities.first() == Some(authority.certificate()));
-            renewed(dir, settings, &authority, known)?
+            renewed(dir, subject, &authority, known)?
         }
-        Err(CredentialsError::Damaged(_)) => renewed(dir, settings, &authority, None)?,
+        Err(CredentialsError::Damaged(_)) => renewed(dir, subject, &authority, None)?,
         Err(error) => return Err(error.into()),
     };
     Ok(Papers {
@@ -337,7 +319,7 @@ pub fn open(dir: &Path, settings: &Settings) -> Result<Papers, IdentityError> {
         trust: Trust::new(credentials)?,
         files: tokio::sync::Mutex::default(),
         dir: dir.to_owned(),
-        settings: settings.clone(),
+        subject: subject.clone(),
         changes: watch::Sender::new(0),
     })
 }
@@ -345,23 +327,23 @@ pub fn open(dir: &Path, settings: &Settings) -> Result<Papers, IdentityError> {
 /// `believed`: as far as it is known; the catalogue says the rest as soon as it can be read.
 fn renewed(
     dir: &Path,
-    settings: &Settings,
+    subject: &Subject,
     authority: &Authority,
     believed: Option<Believed>,
 ) -> Result<Credentials, IdentityError> {
     let believed = believed.unwrap_or_else(|| vec![authority.certificate().clone()].into());
-    let credentials = issue(settings, authority, &believed)?;
+    let credentials = issue(subject, authority, &believed)?;
     credentials.store(&dir.join(IDENTITY))?;
     Ok(credentials)
 }
 
 /// `believed` has to name the authority first.
 fn issue(
-    settings: &Settings,
+    subject: &Subject,
     authority: &Authority,
     believed: &Believed,
 ) -> Result<Credentials, IdentityError> {
-    let credentials = Credentials::issue(authority, &Identity::controller(&settings.name), &hosts(settings))?;
+    let credentials = Credentials::issue(authority, &Identity::controller(&subject.name), &subject.hosts)?;
     credentials.believing(believed).ok_or(IdentityError::Lacking)
 }
 

@@ -1,13 +1,21 @@
-//! TODO
+//! The control plane of a controller, between the catalogue and the REST API.
+//!
+//! [`cluster`] holds the shared state. Satellites connect through [`session`] and report into [`observed`].
+//! [`operations`] turn requests into catalogue commands, and [`reconcile`] proposes the commands that need no
+//! request. [`placement`], [`recovery`] and [`status`] are pure functions of catalogue rows and observations.
 
-pub mod status;
-pub mod session;
-pub mod reconcile;
-pub mod policy;
-pub mod placement;
-pub mod observed;
-pub mod upgrade;
-pub mod security;
-mod mutations;
 pub mod cluster;
-pub(crate) mod recovery;
+pub mod credentials;
+mod mutations;
+pub mod observed;
+pub mod operations;
+pub mod placement;
+pub mod policy;
+pub mod reconcile;
+pub mod recovery;
+pub mod security;
+pub mod session;
+pub mod status;
+#[cfg(test)]
+mod tests;
+pub mod upgrade;

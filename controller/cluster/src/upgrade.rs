@@ -1,29 +1,17 @@
-//! Controllers of two versions apply one log, and have to come to one catalogue.
-//!
-//! So what a version decides otherwise than the one before, it decides from that entry on in which the leader says that every controller
-//! knows how to ([`Action::RaiseLevel`]). Whoever changes what an existing command does, or adds one, raises [`NEWEST`], names the new level
-//! below, and asks for it where it is decided. Until then the cluster goes on by the older rules.
+//! The leader's loop that raises the cluster feature version once every controller supports the newest one.
+//! See [`stor_catalogue::feature_version`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use stor_catalogue::feature_version::NEWEST;
 use stor_proto::trust::members_client::MembersClient;
 use stor_proto::trust::{LevelReply, LevelRequest};
 use stor_raft::MemberInfo;
 use tonic::Status;
 
-use stor_catalogue::{Action, load};
 use crate::cluster::{Cluster, Trouble};
-
-/// What this version knows.
-pub const NEWEST: u32 = DIFFERENCES_KEPT;
-
-/// A node holds one replica of a volume at most, except on the way from one pool to another. One that was replaced goes when all that stay
-/// are in sync, and not while its copy says something else than another one's. Rolled back, a volume knows what replaces what.
-pub const REPLACED_IN_ORDER: u32 = 1;
-
-/// Copies differ until a scrub has come to its end without a difference, not until one begins; what can't be read is no difference.
-pub const DIFFERENCES_KEPT: u32 = 2;
+use stor_catalogue::{Action, load};
 
 /// Between questions to those that were not there or not as far.
 const ASK: Duration = Duration::from_secs(5);

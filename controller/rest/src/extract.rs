@@ -5,10 +5,19 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri, header};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
+use stor_api::problem::Problem;
+use stor_cluster::operations::Options;
 use utoipa::IntoParams;
 
-use super::MAX_BODY;
 use super::problem::Failure;
+
+/// Largest body of a request, bytes.
+pub const MAX_BODY: usize = 1 << 20;
+
+/// What a handler is given of the body of a request.
+pub fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Box<Problem>> {
+    read(bytes).map_err(|failure| Box::new(failure.into_problem()))
+}
 
 /// The JSON body.
 pub(super) struct Body<T>(pub(super) T);
@@ -118,6 +127,12 @@ pub(super) struct Manner {
     #[serde(default, deserialize_with = "flag")]
     #[param(value_type = bool, required = false)]
     pub(super) force: bool,
+}
+
+impl From<Manner> for Options {
+    fn from(Manner { dry_run, force }: Manner) -> Self {
+        Self { dry_run, force }
+    }
 }
 
 /// Which part of a list.

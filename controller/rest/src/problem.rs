@@ -1,9 +1,10 @@
 //! Failures of requests as `application/problem+json`: what, why, what to do.
 
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use stor_api::objects::PlacementVerdict;
 use stor_api::problem::{CONTENT_TYPE, Problem};
+use stor_cluster::operations::{Explanation, OperationError};
 use stor_replication::volume_row::Refusal;
 
 use stor_catalogue::Refused;
@@ -82,20 +83,6 @@ impl Failure {
     pub(super) fn placement(mut self, placement: Vec<PlacementVerdict>) -> Self {
         self.problem.placement = placement;
         self
-    }
-
-    /// Whoever asked can't help it.
-    pub(super) fn is_ours(&self) -> bool {
-        self.outcome.is_some() || self.problem.status >= 500
-    }
-
-    /// What and why, in words.
-    pub(super) fn words(&self) -> String {
-        let Problem { title, detail, .. } = self.problem.as_ref();
-        if detail.is_empty() {
-            return title.clone();
-        }
-        format!("{title}: {detail}")
     }
 
     pub(super) fn code(&self) -> &str {
@@ -236,6 +223,28 @@ impl Failure {
     }
 }
 
+impl From<OperationError> for Failure {
+    fn from(error: OperationError) -> Self {
+        let explained = |status, code, why: Box<Explanation>| {
+            Self::new(status, code, why.title)
+                .because(why.detail)
+                .remedy(why.remedy)
+        };
+        match error {
+            OperationError::Invalid(why) => Self::invalid(why),
+            OperationError::NotFound(what) => Self::not_found(what),
+            OperationError::Smaller(title) => Self::new(StatusCode::UNPROCESSABLE_ENTITY, "smaller", title),
+            OperationError::NoPlacement(why, verdicts) => {
+                explained(StatusCode::UNPROCESSABLE_ENTITY, "no-placement", why).placement(verdicts)
+            }
+            OperationError::AlreadyMoving(why) => explained(StatusCode::CONFLICT, "exists", why),
+            OperationError::LastReplica(why) => explained(StatusCode::CONFLICT, "not-ready", why),
+            OperationError::Refused(refused) => (*refused).into(),
+            OperationError::Cluster(trouble) => trouble.into(),
+        }
+    }
+}
+
 impl From<sqlx::Error> for Failure {
     fn from(error: sqlx::Error) -> Self {
         Trouble::from(error).into()
@@ -342,4 +351,26 @@ impl IntoResponse for Failure {
         }
         response
     }
+}
+
+pub(crate) async fn not_taken(method: Method, uri: Uri) -> Failure {
+    Failure::new(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "method-not-allowed",
+        format!("{} does not take {method}", shortened(uri.path())),
+    )
+}
+
+pub(crate) fn no_such_path(uri: &Uri) -> Failure {
+    Failure::new(
+        StatusCode::NOT_FOUND,
+        "no-such-path",
+        format!("there is nothing at {}", shortened(uri.path())),
+    )
+    .remedy("the paths are listed in /api/v1/openapi.json")
+}
+
+/// As much of a path as a message needs.
+pub(crate) fn shortened(path: &str) -> String {
+    path.chars().take(200).collect()
 }

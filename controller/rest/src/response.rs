@@ -1,15 +1,17 @@
 //! What handlers answer.
 
 use axum::Json;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::body::Body;
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use stor_api::objects::{Page, PlacementVerdict, Plan};
+use stor_raft::HttpResponse;
 
 use super::extract::{List, Manner};
 use super::problem::Failure;
 use stor_catalogue::{Action, Outcome};
-use stor_cluster::cluster::Cluster;
+use stor_cluster::cluster::Context;
 
 pub(super) type Answer = Result<Response, Failure>;
 
@@ -65,7 +67,7 @@ pub(super) fn plan(steps: Vec<String>, placement: Vec<PlacementVerdict>) -> Resp
 
 /// Makes a change and answers what `made` shows, or says what it would do.
 pub(super) async fn change<F>(
-    cluster: &Cluster,
+    ctx: &Context,
     manner: Manner,
     action: Action,
     step: String,
@@ -75,13 +77,36 @@ where
     F: Future<Output = Answer>,
 {
     if !manner.dry_run {
-        let shown = made(cluster.propose(action).await??).await;
+        let shown = made(ctx.propose(action).await??).await;
         return shown.map_err(Failure::after_change);
     }
-    let mut look = cluster.look().await?;
+    let mut look = ctx.look().await?;
     let steps = match look.check(&action).await?? {
         Outcome::Unchanged => Vec::new(),
         Outcome::Created | Outcome::Changed | Outcome::Row(_) => vec![step],
     };
     Ok(plan(steps, Vec::new()))
+}
+
+/// The response that a controller packed for forwarding.
+pub(crate) fn unpacked(packed: HttpResponse) -> Response {
+    let mut response = Response::new(Body::from(packed.body));
+    *response.status_mut() = u16::try_from(packed.status)
+        .ok()
+        .and_then(|status| StatusCode::from_u16(status).ok())
+        .unwrap_or(StatusCode::BAD_GATEWAY);
+    for header in packed.headers {
+        // The length is that of this response.
+        if header.name == header::CONTENT_LENGTH.as_str() {
+            continue;
+        }
+        // They were headers before.
+        if let (Ok(name), Ok(value)) = (
+            HeaderName::try_from(header.name),
+            HeaderValue::try_from(header.value),
+        ) {
+            response.headers_mut().append(name, value);
+        }
+    }
+    response
 }

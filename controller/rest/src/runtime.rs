@@ -1,6 +1,5 @@
 //! Threads for the API.
 
-use std::cell::Cell;
 use std::io;
 
 use tokio::runtime::{Builder, EnterGuard, Handle, Runtime};
@@ -10,30 +9,22 @@ const COUNT: usize = 2;
 /// For backups, which are read and written.
 const BLOCKING: usize = 8;
 
-thread_local! {
-    static OF_API: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether what runs now is done for the API's clients: by one of these threads.
-pub(crate) fn for_clients() -> bool {
-    OF_API.get()
-}
-
 /// Threads that do what the API's clients want, and nothing else. The others always have time for Raft and the satellites: when all was
 /// done by the same ones, a thousand clients that came at once could keep a leader from its heartbeats. Ends its tasks when dropped.
 #[derive(Debug)]
-pub(crate) struct Threads {
+pub struct Threads {
     handle: Handle,
     runtime: Option<Runtime>,
 }
 
 impl Threads {
-    pub(crate) fn start() -> io::Result<Self> {
+    /// Starts the threads.
+    pub fn start() -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .thread_name("api")
             .worker_threads(COUNT)
             .max_blocking_threads(BLOCKING)
-            .on_thread_start(|| OF_API.set(true))
+            .on_thread_start(stor_cluster::cluster::mark_api_thread)
             .enable_all()
             .build()?;
         Ok(Self {
@@ -42,12 +33,13 @@ impl Threads {
         })
     }
 
-    pub(crate) fn handle(&self) -> &Handle {
+    /// Spawns tasks on them.
+    pub fn handle(&self) -> &Handle {
         &self.handle
     }
 
     /// Sockets that are made meanwhile are these threads'.
-    pub(crate) fn enter(&self) -> EnterGuard<'_> {
+    pub fn enter(&self) -> EnterGuard<'_> {
         self.handle.enter()
     }
 }
@@ -63,12 +55,14 @@ impl Drop for Threads {
 
 #[cfg(test)]
 mod tests {
+    use stor_cluster::cluster::is_api_thread;
+
     use super::*;
 
     #[tokio::test]
     async fn a_thread_knows_whose_it_is() {
         let threads = Threads::start().unwrap();
-        assert!(threads.handle().spawn(async { for_clients() }).await.unwrap());
-        assert!(!for_clients());
+        assert!(threads.handle().spawn(async { is_api_thread() }).await.unwrap());
+        assert!(!is_api_thread());
     }
 }

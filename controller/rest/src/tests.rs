@@ -2,14 +2,12 @@
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use axum::Router;
 use axum::response::IntoResponse;
 
 use super::problem::{Failure, OUTCOME, Outcome};
 use super::{BELOW, documented, entrances, openapi};
-use stor_cluster::cluster::Cluster;
 
 /// The paths of a router. It tells them only for debugging; should it stop to, the comparison fails.
 fn paths<S>(router: &Router<S>) -> BTreeSet<String> {
@@ -46,7 +44,7 @@ fn what_fails_after_a_change_may_have_been_done() {
 
 #[test]
 fn every_route_is_in_the_document() {
-    let (led, _): (Router<Arc<Cluster>>, _) = documented().split_for_parts();
+    let (led, _): (Router, _) = documented().split_for_parts();
     let mut served = paths(&led);
     served.extend(paths(&entrances()));
     assert!(served.remove(BELOW), "{served:?}");

@@ -147,7 +147,7 @@ fn action(random: &mut Random, index: u64) -> Action {
         },
         // Somewhere in the midst of everything all controllers have the new version.
         16 if random.below(4) == 0 => Action::RaiseLevel {
-            to: stor_cluster::upgrade::NEWEST,
+            to: stor_catalogue::feature_version::NEWEST,
         },
         // Seldom: it locks all there is.
         14 if random.below(4) == 0 => Action::BeginHistory(NewHistory {

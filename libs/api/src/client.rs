@@ -27,8 +27,8 @@ mod mutation;
 mod read;
 mod write;
 
+pub use crate::LOCAL_SOCKET;
 pub use download::DownloadError;
-pub use endpoint::LOCAL_SOCKET;
 pub use error::{Error, SetupError, Tried};
 pub use events::EventStream;
 pub use mutation::Wish;

@@ -5,8 +5,12 @@
 //! older client understands a newer controller.
 
 pub mod backup;
+#[cfg(feature = "client")]
 pub mod client;
 pub use stor_name as name;
 pub mod objects;
 pub mod problem;
 pub mod size;
+
+/// The socket of a controller, in its directory.
+pub const LOCAL_SOCKET: &str = "api.sock";

@@ -1,10 +1,9 @@
-//! Tokens for the API, and who changed what.
+//! Creation and deletion of API tokens.
 
 use super::{Apply, Done, Weight, expect_revision};
-use crate::api_token::{self, AUDIT_KEPT, By, NewApiToken, Summary};
-use crate::command::Action;
+use crate::api_token::{self, NewApiToken};
 use crate::load::integer;
-use crate::outcome::{Kind, Object, Outcome, Refused, Reply};
+use crate::outcome::{Kind, Object, Outcome, Refused};
 use crate::sql;
 
 /// Tokens there may be; each is looked at when one is wrong.
@@ -84,30 +83,5 @@ impl Apply<'_> {
         )
         .await?;
         Ok(Outcome::Changed)
-    }
-
-    /// Notes a change that somebody asked for, and what became of it. Not what was so already, nor what a tenant was refused: whoever asks for that
-    /// again and again would push everything else out.
-    pub(super) async fn audit(&mut self, by: &By, action: &Action, reply: &Reply) -> Result<(), sqlx::Error> {
-        let refused = reply.is_err() && by.tenant.is_some();
-        if refused || matches!(reply, Ok(Outcome::Unchanged)) {
-            return Ok(());
-        }
-        let summary = Summary::of(action);
-        let change = summary.change(self.conn).await?;
-        sqlx::query(sql::ADD_AUDIT)
-            .bind(self.at)
-            .bind(&by.who)
-            .bind(&by.origin)
-            .bind(&by.request)
-            .bind(change)
-            .bind(summary.outcome(reply))
-            .execute(&mut *self.conn)
-            .await?;
-        sqlx::query(sql::TRIM_AUDIT)
-            .bind(integer(AUDIT_KEPT))
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
     }
 }

@@ -1,7 +1,7 @@
-//! One authority takes the place of another, and keys become worth nothing.
+//! CA rotation: a new certificate authority replaces the previous one.
 
 use super::{Apply, Done, Weight};
-use crate::ca::{self, Authority, MOST_KEYS, Succession};
+use crate::ca::{self, Authority, Succession};
 use crate::load::{self, integer};
 use crate::outcome::{Kind, Object, Outcome, Refused};
 use crate::{api_token, sql};
@@ -40,10 +40,7 @@ impl Apply<'_> {
         self.can_succeed(&known, of).await?;
         let object = self.cluster().await?;
         // Of that one every controller has the key, and of no other.
-        if ca::next(self.conn)
-            .await?
-            .is_some_and(|next| next != of.new)
-        {
+        if ca::next(self.conn).await?.is_some_and(|next| next != of.new) {
             let state = "is getting another authority, by somebody who began after this".to_owned();
             return Err(Refused::State { object, state }.into());
         }
@@ -107,65 +104,6 @@ impl Apply<'_> {
         self.execute(sql::DELETE_NEXT_AUTHORITY).await
     }
 
-    /// Before a node joins with a key: there has to be room to remember it on the day it is worth nothing. So nodes can always
-    /// be deleted.
-    pub(super) async fn need_room_for_key(&mut self, tenant: Option<&str>, object: &Object) -> Done<()> {
-        let count: u64 = sqlx::query_scalar(sql::COUNT_KEYS)
-            .bind(tenant)
-            .fetch_one(&mut *self.conn)
-            .await?;
-        if count < MOST_KEYS {
-            return Ok(());
-        }
-        let whose = tenant.map_or_else(
-            || "of the cluster".to_owned(),
-            |tenant| format!("of tenant {tenant}"),
-        );
-        let state = format!(
-            "can't join: the nodes {whose} have used up {MOST_KEYS} keys, the most that are remembered. Another authority for \
-             the cluster makes room: storctl controller rotate-authority, then with --finish"
-        );
-        let object = object.clone();
-        Err(Refused::State { object, state }.into())
-    }
-
-    /// A key that is nobody's any more. It is remembered for as long as the authority is believed: between nodes the dates of
-    /// certificates don't count.
-    pub(super) async fn revoke(&mut self, key: &str, tenant: Option<&str>) -> Done<()> {
-        sqlx::query(sql::REVOKE)
-            .bind(key)
-            .bind(integer(self.index))
-            .bind(tenant)
-            .execute(&mut *self.conn)
-            .await?;
-        Ok(())
-    }
-
-    /// Whoever has such a key and was taken for the owner of its name, because the backup knew nothing better, is not.
-    pub(super) async fn recall_revoked(&mut self, keys: &[String]) -> Done {
-        let unsettled = load::history(self.conn)
-            .await?
-            .is_some_and(|history| history.unsettled);
-        let known = ca::revoked(self.conn).await?;
-        let new = |key: &&String| !known.contains(&stor_pki::KeyId((*key).clone()));
-        let new: Vec<&String> = keys.iter().filter(new).collect();
-        if !unsettled || new.is_empty() {
-            return Ok(Outcome::Unchanged);
-        }
-        if self.dry {
-            return Ok(Outcome::Changed);
-        }
-        for key in new {
-            // Nobody's room: whose it was is not known.
-            self.revoke(key, Some("")).await?;
-            sqlx::query(sql::DELETE_IDENTITY_OF_KEY)
-                .bind(key)
-                .execute(&mut *self.conn)
-                .await?;
-        }
-        Ok(Outcome::Changed)
-    }
-
     pub(super) async fn renew_api_token(&mut self, id: &str, authority: &str) -> Done {
         let Some(token) = api_token::token_by_id(self.conn, id).await? else {
             let object = Object::new(Kind::Token, id);
@@ -186,7 +124,7 @@ impl Apply<'_> {
         })
     }
 
-    async fn cluster(&mut self) -> Done<Object> {
+    pub(super) async fn cluster(&mut self) -> Done<Object> {
         let id = load::cluster_id(self.conn).await?;
         let id = id.map(|id| id.to_string()).unwrap_or_default();
         Ok(Object::new(Kind::Cluster, id))

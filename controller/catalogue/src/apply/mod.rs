@@ -1,30 +1,34 @@
 //! Applies a command: load the rows it touches, decide, write. Every refusal comes before the first write,
 //! which is also what makes [`check`] (a dry run) possible: it stops where writing would begin.
 
-mod view_change;
-mod signing_key;
-mod deferred_delete;
-mod snapshot_restore;
-mod enrollment;
-mod recovery;
-mod multi_attach;
-mod snapshot_replica;
-mod volume_settings;
-mod ca_rotation;
 mod api_token;
+mod attachment;
+mod audit;
+mod ca_rotation;
 mod clones;
+mod deferred_delete;
+mod enrollment;
+mod multi_attach;
 mod node;
 mod pool;
+mod recovery;
 mod replica;
+mod revocation;
 mod rollback;
 mod scrub;
+mod signing_key;
 mod snapshot;
+mod snapshot_replica;
+mod snapshot_restore;
 mod tenant;
 mod tombstone;
+mod view_change;
 mod volume;
+mod volume_settings;
 
 pub use recovery::is_above;
 
+use futures_util::future::BoxFuture;
 use sqlx::SqliteConnection;
 use stor_replication::ids::VolumeId;
 
@@ -33,43 +37,51 @@ use super::load::{self, integer};
 use super::outcome::{Kind, Object, Outcome, Refused, Reply};
 use super::row::Volume;
 use super::{EVENTS_KEPT, sql};
-use stor_cluster::upgrade::NEWEST;
+use crate::feature_version::NEWEST;
 
 /// Applies the command of log entry `index` inside the caller's transaction. An error is one of the
 /// database, and the caller must not commit.
-pub async fn apply(conn: &mut SqliteConnection, index: u64, command: &Command) -> Result<Reply, sqlx::Error> {
-    let level = level(conn).await?;
-    let mut apply = Apply {
-        conn,
-        level,
-        index,
-        at: &command.at,
-        dry: false,
-        tenant: command.by.as_ref().and_then(|by| by.tenant.as_deref()),
-    };
-    let reply = reply(apply.action(&command.action).await)?;
-    if let Some(by) = &command.by {
-        apply.audit(by, &command.action, &reply).await?;
-    }
-    Ok(reply)
+pub fn apply<'a>(
+    conn: &'a mut SqliteConnection,
+    index: u64,
+    command: &'a Command,
+) -> BoxFuture<'a, Result<Reply, sqlx::Error>> {
+    Box::pin(async move {
+        let level = level(conn).await?;
+        let mut apply = Apply {
+            conn,
+            level,
+            index,
+            at: &command.at,
+            dry: false,
+            tenant: command.by.as_ref().and_then(|by| by.tenant.as_deref()),
+        };
+        let reply = reply(apply.action(&command.action).await)?;
+        if let Some(by) = &command.by {
+            apply.audit(by, &command.action, &reply).await?;
+        }
+        Ok(reply)
+    })
 }
 
 /// What [`apply`] would answer now, without writing anything; to `tenant`, or to somebody who may know of everything.
-pub async fn check(
-    conn: &mut SqliteConnection,
-    action: &Action,
-    tenant: Option<&str>,
-) -> Result<Reply, sqlx::Error> {
-    let level = level(conn).await?;
-    let mut apply = Apply {
-        conn,
-        level,
-        index: 0,
-        at: "",
-        dry: true,
-        tenant,
-    };
-    reply(apply.action(action).await)
+pub fn check<'a>(
+    conn: &'a mut SqliteConnection,
+    action: &'a Action,
+    tenant: Option<&'a str>,
+) -> BoxFuture<'a, Result<Reply, sqlx::Error>> {
+    Box::pin(async move {
+        let level = level(conn).await?;
+        let mut apply = Apply {
+            conn,
+            level,
+            index: 0,
+            at: "",
+            dry: true,
+            tenant,
+        };
+        reply(apply.action(action).await)
+    })
 }
 
 /// By which rules to apply: those that every controller knows, and this one has to.
@@ -128,7 +140,7 @@ enum Weight {
 /// One command being applied.
 struct Apply<'a> {
     conn: &'a mut SqliteConnection,
-    /// See [`stor_cluster::upgrade`].
+    /// See [`crate::feature_version`].
     level: u32,
     index: u64,
     at: &'a str,
@@ -138,182 +150,186 @@ struct Apply<'a> {
 }
 
 impl Apply<'_> {
-    async fn action(&mut self, action: &Action) -> Done {
+    /// Each arm is boxed: one future that nests all of them is slow to compile.
+    fn action<'a>(&'a mut self, action: &'a Action) -> BoxFuture<'a, Done> {
         match action {
-            Action::InitCluster { id } => self.init_cluster(*id).await,
-            Action::RaiseLevel { to } => self.raise_level(*to).await,
+            Action::InitCluster { id } => Box::pin(self.init_cluster(*id)),
+            Action::RaiseLevel { to } => Box::pin(self.raise_level(*to)),
             Action::AddSigner {
                 controller,
                 name,
                 key,
-            } => self.add_signer(*controller, name, *key).await,
-            Action::AddToken(new) => self.add_token(new).await,
-            Action::EndTokens { role, name } => self.end_tokens(role, name).await,
+            } => Box::pin(self.add_signer(*controller, name, *key)),
+            Action::AddToken(new) => Box::pin(self.add_token(new)),
+            Action::EndTokens { role, name } => Box::pin(self.end_tokens(role, name)),
             Action::Join {
                 token,
                 secret,
                 role,
                 name,
                 key,
-            } => self.join(token, secret, (role, name), key).await,
-            Action::RecallMember { role, name, key } => self.recall_member(role, name, key).await,
-            Action::PrepareAuthority(of) => self.prepare_authority(of).await,
-            Action::SucceedAuthority(of) => self.succeed_authority(of).await,
-            Action::DropAuthority { stays } => self.drop_authority(stays).await,
-            Action::RecallRevoked { keys } => self.recall_revoked(keys).await,
-            Action::RenewApiToken { id, authority } => self.renew_api_token(id, authority).await,
-            Action::AddApiToken(new) => self.add_api_token(new).await,
-            Action::DeleteApiToken { name, expect } => self.delete_api_token(name, *expect).await,
-            Action::CreateTenant(wish) => self.create_tenant(wish).await,
-            Action::ChangeTenant { wish, expect } => self.change_tenant(wish, *expect).await,
-            Action::DeleteTenant { name, expect } => self.delete_tenant(name, *expect).await,
-            Action::Note { .. } => Ok(Outcome::Changed),
-            Action::RetireSigners { controller } => self.retire_signers(*controller).await,
-            Action::RegisterNode(wish) => self.register_node(wish).await,
+            } => Box::pin(self.join(token, secret, (role, name), key)),
+            Action::RecallMember { role, name, key } => Box::pin(self.recall_member(role, name, key)),
+            Action::PrepareAuthority(of) => Box::pin(self.prepare_authority(of)),
+            Action::SucceedAuthority(of) => Box::pin(self.succeed_authority(of)),
+            Action::DropAuthority { stays } => Box::pin(self.drop_authority(stays)),
+            Action::RecallRevoked { keys } => Box::pin(self.recall_revoked(keys)),
+            Action::RenewApiToken { id, authority } => Box::pin(self.renew_api_token(id, authority)),
+            Action::AddApiToken(new) => Box::pin(self.add_api_token(new)),
+            Action::DeleteApiToken { name, expect } => Box::pin(self.delete_api_token(name, *expect)),
+            Action::CreateTenant(wish) => Box::pin(self.create_tenant(wish)),
+            Action::ChangeTenant { wish, expect } => Box::pin(self.change_tenant(wish, *expect)),
+            Action::DeleteTenant { name, expect } => Box::pin(self.delete_tenant(name, *expect)),
+            Action::Note { .. } => Box::pin(std::future::ready(Ok(Outcome::Changed))),
+            Action::RetireSigners { controller } => Box::pin(self.retire_signers(*controller)),
+            Action::RegisterNode(wish) => Box::pin(self.register_node(wish)),
             Action::ChangeNode {
                 name,
                 expect,
                 properties,
-            } => self.change_node(name, *expect, properties).await,
-            Action::DeleteNode { name, expect, force } => self.delete_node(name, *expect, *force).await,
-            Action::NodeSeen { name, seen } => self.node_seen(name, seen).await,
-            Action::NodeConnection { name, online } => self.node_connection(name, *online).await,
-            Action::CreatePool(wish) => self.create_pool(wish).await,
+            } => Box::pin(self.change_node(name, *expect, properties)),
+            Action::DeleteNode { name, expect, force } => Box::pin(self.delete_node(name, *expect, *force)),
+            Action::NodeSeen { name, seen } => Box::pin(self.node_seen(name, seen)),
+            Action::NodeConnection { name, online } => Box::pin(self.node_connection(name, *online)),
+            Action::CreatePool(wish) => Box::pin(self.create_pool(wish)),
             Action::ChangePool {
                 name,
                 node,
                 expect,
                 tags,
                 overprovision_milli,
-            } => {
-                self.change_pool(name, node, *expect, tags.as_deref(), *overprovision_milli)
-                    .await
-            }
-            Action::PoolsObserved { node, ready } => self.pools_observed(node, ready).await,
+            } => Box::pin(self.change_pool(name, node, *expect, tags.as_deref(), *overprovision_milli)),
+            Action::PoolsObserved { node, ready } => Box::pin(self.pools_observed(node, ready)),
             Action::DeletePool {
                 name,
                 node,
                 expect,
                 force,
                 refused,
-            } => {
-                self.delete_pool(name, node, *expect, *force, refused.as_deref())
-                    .await
-            }
-            Action::CreateClass(wish) => self.create_class(wish).await,
-            Action::DeleteClass { name, expect } => self.delete_class(name, *expect).await,
-            Action::CreateVolume(new) => self.create_volume(new).await,
+            } => Box::pin(self.delete_pool(name, node, *expect, *force, refused.as_deref())),
+            Action::CreateClass(wish) => Box::pin(self.create_class(wish)),
+            Action::DeleteClass { name, expect } => Box::pin(self.delete_class(name, *expect)),
+            Action::CreateVolume(new) => Box::pin(self.create_volume(new)),
             Action::DeleteVolume {
                 name,
                 expect,
                 gone,
                 force: None,
-            } => self.delete_volume(name, *expect, *gone).await,
+            } => Box::pin(self.delete_volume(name, *expect, *gone)),
             Action::DeleteVolume {
                 name,
                 expect,
                 gone: _,
                 force: Some(force),
-            } => self.delete_volume_now(name, *expect, force).await,
-            Action::RetireVolume { name, expect } => self.retire_volume(name, *expect).await,
-            Action::CreateSnapshots { batch, snapshots } => self.create_snapshots(*batch, snapshots).await,
-            Action::GoSnapshots { batch } => self.go_snapshots(*batch).await,
-            Action::FailSnapshots { batch, why } => self.fail_snapshots(*batch, why).await,
-            Action::DeleteSnapshot { snapshot, expect } => self.delete_snapshot(*snapshot, *expect).await,
+            } => Box::pin(self.delete_volume_now(name, *expect, force)),
+            Action::RetireVolume { name, expect } => Box::pin(self.retire_volume(name, *expect)),
+            Action::CreateSnapshots { batch, snapshots } => {
+                Box::pin(self.create_snapshots(*batch, snapshots))
+            }
+            Action::GoSnapshots { batch } => Box::pin(self.go_snapshots(*batch)),
+            Action::FailSnapshots { batch, why } => Box::pin(self.fail_snapshots(*batch, why)),
+            Action::DeleteSnapshot { snapshot, expect } => Box::pin(self.delete_snapshot(*snapshot, *expect)),
             Action::CopiesObserved {
                 node,
                 gone,
                 made,
                 lost,
-            } => self.copies_observed(node, gone, made, lost).await,
-            Action::RecopySnapshot { snapshot, replica } => self.recopy_snapshot(*snapshot, *replica).await,
-            Action::DropCopy { snapshot, replica } => self.drop_copy(*snapshot, *replica).await,
+            } => Box::pin(self.copies_observed(node, gone, made, lost)),
+            Action::RecopySnapshot { snapshot, replica } => {
+                Box::pin(self.recopy_snapshot(*snapshot, *replica))
+            }
+            Action::DropCopy { snapshot, replica } => Box::pin(self.drop_copy(*snapshot, *replica)),
             Action::CloneVolume {
                 batch,
                 snapshot,
                 into,
-            } => self.clone_volume(*batch, snapshot, into).await,
-            Action::FailClone { snapshot, why } => self.fail_clone(*snapshot, why).await,
-            Action::RestoreSnapshot(restore) => self.restore_snapshot(restore).await,
-            Action::RollBack(back) => self.roll_back(back).await,
-            Action::UndoRollBack { volume, expect } => self.undo_roll_back(*volume, *expect).await,
-            Action::ReplicasObserved { node, ready, gone } => self.replicas_observed(node, ready, gone).await,
+            } => Box::pin(self.clone_volume(*batch, snapshot, into)),
+            Action::FailClone { snapshot, why } => Box::pin(self.fail_clone(*snapshot, why)),
+            Action::RestoreSnapshot(restore) => Box::pin(self.restore_snapshot(restore)),
+            Action::RollBack(back) => Box::pin(self.roll_back(back)),
+            Action::UndoRollBack { volume, expect } => Box::pin(self.undo_roll_back(*volume, *expect)),
+            Action::ReplicasObserved { node, ready, gone } => {
+                Box::pin(self.replicas_observed(node, ready, gone))
+            }
             Action::ReplicaMended {
                 node,
                 volume,
                 replica,
                 what,
                 found,
-            } => self.replica_mended(node, *volume, *replica, what, found).await,
+            } => Box::pin(self.replica_mended(node, *volume, *replica, what, found)),
             Action::PoolMended {
                 node,
                 pool,
                 what,
                 found,
-            } => self.pool_mended(node, pool, what, found).await,
+            } => Box::pin(self.pool_mended(node, pool, what, found)),
             Action::ChangeView {
                 volume,
                 change,
                 caller,
-            } => self.change_view(*volume, change, caller).await,
-            Action::Attach(attach) => self.attach(attach).await,
+            } => Box::pin(self.change_view(*volume, change, caller)),
+            Action::Attach(attach) => Box::pin(self.attach(attach)),
             Action::Detach {
                 volume,
                 expect,
                 force,
-            } => self.detach(*volume, *expect, *force).await,
+            } => Box::pin(self.detach(*volume, *expect, *force)),
             Action::ChangeGuest {
                 volume,
                 node,
                 number,
                 change,
-            } => self.change_guest(*volume, node, *number, *change).await,
-            Action::BeginHistory(new) => self.begin_history(new).await,
-            Action::DoubtVolumes { seen } => self.doubt_volumes(seen).await,
-            Action::TrustVolumes { volumes } => self.trust_volumes(volumes).await,
-            Action::SettleHistory { history } => self.settle_history(*history).await,
-            Action::AdoptVolume(adoption) => self.adopt_volume(adoption).await,
+            } => Box::pin(self.change_guest(*volume, node, *number, *change)),
+            Action::BeginHistory(new) => Box::pin(self.begin_history(new)),
+            Action::DoubtVolumes { seen } => Box::pin(self.doubt_volumes(seen)),
+            Action::TrustVolumes { volumes } => Box::pin(self.trust_volumes(volumes)),
+            Action::SettleHistory { history } => Box::pin(self.settle_history(*history)),
+            Action::AdoptVolume(adoption) => Box::pin(self.adopt_volume(adoption)),
             Action::PlaceReplica {
                 volume,
                 placement,
                 replaces,
-            } => self.place_replica(*volume, placement, *replaces).await,
-            Action::LeaveReplica { volume, replica } => self.leave_replica(*volume, *replica).await,
-            Action::EmptyNode { name, leaving } => self.empty_node(name, *leaving).await,
+            } => Box::pin(self.place_replica(*volume, placement, *replaces)),
+            Action::LeaveReplica { volume, replica } => Box::pin(self.leave_replica(*volume, *replica)),
+            Action::EmptyNode { name, leaving } => Box::pin(self.empty_node(name, *leaving)),
             Action::ResizeVolume {
                 name,
                 expect,
                 size,
                 pools,
-            } => self.resize_volume(name, *expect, *size, pools).await,
+            } => Box::pin(self.resize_volume(name, *expect, *size, pools)),
             Action::SetLeastInSync { name, expect, least } => {
-                self.set_least_in_sync(name, *expect, *least).await
+                Box::pin(self.set_least_in_sync(name, *expect, *least))
             }
             Action::DescribeVolume {
                 name,
                 expect,
                 properties,
-            } => self.describe_volume(name, *expect, properties).await,
-            Action::ReclassVolume { name, expect, class } => self.reclass_volume(name, *expect, class).await,
-            Action::LimitVolume { name, expect, limits } => self.limit_volume(name, *expect, *limits).await,
+            } => Box::pin(self.describe_volume(name, *expect, properties)),
+            Action::ReclassVolume { name, expect, class } => {
+                Box::pin(self.reclass_volume(name, *expect, class))
+            }
+            Action::LimitVolume { name, expect, limits } => {
+                Box::pin(self.limit_volume(name, *expect, *limits))
+            }
             Action::UseVolume {
                 volume,
                 expect,
                 caller,
-            } => self.use_volume(*volume, *expect, caller).await,
+            } => Box::pin(self.use_volume(*volume, *expect, caller)),
             Action::StartScrub {
                 volume,
                 scheduled,
                 mend,
                 prefer,
                 rate,
-            } => {
-                self.start_scrub(volume, *scheduled, *mend, prefer.as_deref(), *rate)
-                    .await
+            } => Box::pin(self.start_scrub(volume, *scheduled, *mend, prefer.as_deref(), *rate)),
+            Action::EndScrub { volume, run, overdue } => Box::pin(self.end_scrub(volume, *run, *overdue)),
+            Action::AcknowledgeScrub { volume } => Box::pin(self.acknowledge_scrub(volume)),
+            Action::GrowVolume { volume, size, expect } => {
+                Box::pin(self.grow_volume(*volume, *size, *expect))
             }
-            Action::EndScrub { volume, run, overdue } => self.end_scrub(volume, *run, *overdue).await,
-            Action::AcknowledgeScrub { volume } => self.acknowledge_scrub(volume).await,
-            Action::GrowVolume { volume, size, expect } => self.grow_volume(*volume, *size, *expect).await,
         }
     }
 

@@ -5,14 +5,15 @@
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_replication::volume_row::{Change, Refusal, VolumeRow, decide};
 
-use super::view_change::{mode, refused};
+use super::attachment::mode;
+use super::view_change::refused;
 use super::{Apply, Done, Weight};
 use crate::command::{Attach, GuestChange, Purpose};
 use crate::load::integer;
+use crate::mutations::Defect;
 use crate::outcome::{Kind, Object, Outcome, Refused};
 use crate::row::{Attachment, Volume};
 use crate::sql;
-use stor_cluster::mutations::Defect;
 
 /// Nodes that can have a volume at the same time.
 const MOST_NODES: usize = 16;

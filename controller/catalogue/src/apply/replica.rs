@@ -7,11 +7,11 @@ use stor_replication::volume_row::{Change, MemberState, Refusal, VolumeRow, deci
 use super::view_change::refused;
 use super::{Apply, Done, Weight, expect_revision};
 use crate::command::{Leaving, Placement};
+use crate::feature_version::{DIFFERENCES_KEPT, REPLACED_IN_ORDER};
 use crate::load::{self, integer};
 use crate::outcome::{Kind, Object, Outcome, Refused};
 use crate::row::{Node, Volume, VolumePhase};
 use crate::sql;
-use stor_cluster::upgrade::{DIFFERENCES_KEPT, REPLACED_IN_ORDER};
 
 /// One more copy of a place where two differ makes two that agree, and the next scrub would take them for right, whichever was
 /// copied.

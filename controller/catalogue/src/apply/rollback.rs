@@ -17,19 +17,19 @@ use serde::{Deserialize, Serialize};
 use stor_replication::ids::{Epoch, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{Member, MemberState, VolumeRow};
 
-use super::recovery::known;
-use super::snapshot_restore::{Planned, is_at};
 use super::deferred_delete::wanted;
+use super::recovery::known;
 use super::snapshot::object;
+use super::snapshot_restore::{Planned, is_at};
 use super::volume::unused;
 use super::{Apply, Done, Weight, json};
 use crate::command::{ForcedDelete, RollBack};
+use crate::feature_version::REPLACED_IN_ORDER;
 use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
 use crate::row::{Tombstone, Volume, VolumePhase};
 use crate::snapshot::{self, Copy, CopyPhase, Snapshot, SnapshotPhase, Which};
 use crate::sql;
-use stor_cluster::upgrade::REPLACED_IN_ORDER;
 
 /// What a volume was before it went back. Stored as long as it goes back: a field may be added with `#[serde(default)]`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -345,3 +345,6 @@ fn may_roll_back(volume: &Volume, back: &RollBack, one: &Snapshot) -> Done<()> {
         None => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod compatibility_tests;

@@ -7,12 +7,12 @@ use stor_replication::volume_row::{Change, MemberState, Refusal};
 
 use super::view_change::refused;
 use super::{Apply, Done, Weight};
+use crate::feature_version::DIFFERENCES_KEPT;
 use crate::load::integer;
 use crate::outcome::{Kind, Object, Outcome, Refused};
 use crate::row::{Volume, VolumePhase};
 use crate::scrub::{Scrub, ScrubPhase, places};
 use crate::sql;
-use stor_cluster::upgrade::DIFFERENCES_KEPT;
 
 impl Apply<'_> {
     /// Begins a scrub; one that is under way goes on, at the pace and in the manner asked for now. Who says which copy is right

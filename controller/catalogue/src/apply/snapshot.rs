@@ -7,9 +7,9 @@ use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use stor_replication::volume_row::{Change, Refusal, SnapshotTrouble};
 use uuid::Uuid;
 
-use super::recovery::known;
-use super::node::count;
 use super::deferred_delete::wanted;
+use super::node::count;
+use super::recovery::known;
 use super::{Apply, Done, Weight, expect_revision};
 use crate::command::NewSnapshot;
 use crate::load::{self, integer};

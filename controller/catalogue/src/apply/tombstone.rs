@@ -5,9 +5,9 @@
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::{Change, decide};
 
-use super::recovery::known;
 use super::node::count;
 use super::pool::pool_object;
+use super::recovery::known;
 use super::{Apply, Done, Stop, Weight, expect_revision};
 use crate::command::ForcedDelete;
 use crate::load::{self, integer};

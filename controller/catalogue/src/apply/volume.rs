@@ -3,8 +3,8 @@
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::{Change, MemberState, decide};
 
-use super::recovery::known;
 use super::deferred_delete::wanted;
+use super::recovery::known;
 use super::{Apply, Done, Weight, expect_revision, json};
 use crate::command::{NewVolume, Placement, Purpose};
 use crate::load::{self, integer};

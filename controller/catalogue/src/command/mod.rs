@@ -13,21 +13,22 @@ use stor_replication::ids::{Epoch, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::Change;
 use uuid::Uuid;
 
-use crate::api_token::{By, NewApiToken};
-pub use attach::{Attach, GuestChange, Purpose};
-use crate::ca::Succession;
 use super::tenant::TenantWish;
+use crate::api_token::NewApiToken;
+use crate::audit::By;
+use crate::ca::Succession;
+pub use attach::{Attach, GuestChange, Purpose};
 
-mod recovery;
 pub(super) mod attach;
 mod node;
 mod pool;
+mod recovery;
 mod snapshot;
 mod volume;
 
-pub use recovery::{AdoptedOwner, AdoptedReplica, Adoption, NewHistory};
 pub use node::{Leaving, NewToken, NodeKind, NodeWish, Probe, Seen};
 pub use pool::{Consent, Device, DiskIdentity, PoolKind, PoolWish};
+pub use recovery::{AdoptedOwner, AdoptedReplica, Adoption, NewHistory};
 pub use snapshot::{CloneWish, NewSnapshot, Restore, RollBack};
 pub use volume::{ClassWish, ForcedDelete, Limits, NewVolume, Placement, VolumeWish};
 
@@ -54,7 +55,7 @@ pub enum Action {
     },
     /// Every controller can apply commands by these rules, and does from now on.
     RaiseLevel {
-        /// See [`stor_cluster::upgrade`].
+        /// See [`crate::feature_version`].
         to: u32,
     },
     /// A controller signs rights with this key from now on; one it had before is retired. Only the public half:

@@ -12,10 +12,12 @@ use uuid::Uuid;
 
 use super::Moving;
 use crate::command::{ClassWish, Leaving, Limits, NodeKind, PoolKind, PoolWish, Purpose};
-use crate::row::{Attachment, Class, Event, Node, Place, Pool, PoolOn, ReplicaPhase, Signer, Tombstone, Volume, VolumePhase};
+use crate::row::{
+    Attachment, Class, Event, Node, Place, Pool, PoolOn, ReplicaPhase, Signer, Tombstone, Volume, VolumePhase,
+};
 use crate::scrub::Scrub;
 
-pub(in crate) type Result<T> = std::result::Result<T, Error>;
+pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 /// SQLite's integers are signed; nothing in the catalogue comes near the end of them.
 pub(crate) fn integer(value: u64) -> i64 {
@@ -29,7 +31,7 @@ fn malformed(column: &str, value: impl std::fmt::Display) -> Error {
     }
 }
 
-pub(in crate) fn json<T: DeserializeOwned>(row: &SqliteRow, column: &str) -> Result<T> {
+pub(crate) fn json<T: DeserializeOwned>(row: &SqliteRow, column: &str) -> Result<T> {
     let text: String = row.try_get(column)?;
     serde_json::from_str(&text).map_err(|_| malformed(column, text))
 }

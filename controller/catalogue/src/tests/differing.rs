@@ -134,7 +134,7 @@ async fn beside_controllers_of_the_version_before_it_is_decided_as_they_do() {
     let (mut c, moved) = scrubbed().await;
     let id = Uuid::from_u128(5);
     c.run(Action::InitCluster { id }).await.unwrap();
-    let to = stor_cluster::upgrade::REPLACED_IN_ORDER;
+    let to = feature_version::REPLACED_IN_ORDER;
     c.run(Action::RaiseLevel { to }).await.unwrap();
     ends_leaving(&mut c, mismatch()).await;
     is_refused(&mut c, &moved, "differ (1 in its last scrub), and a further copy").await;

@@ -3,8 +3,8 @@
 //! Volumes on several nodes.
 
 use super::*;
+use crate::mutations::Defect;
 use crate::row::Attachment;
-use stor_cluster::mutations::Defect;
 
 fn shared(node: &str, epoch: u64) -> Attach {
     Attach {

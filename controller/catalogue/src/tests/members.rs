@@ -235,11 +235,7 @@ async fn of_several_authorities_the_one_that_was_prepared_last_succeeds() {
     // Also when others have come after it.
     c.run(Action::SucceedAuthority(of("D", "C"))).await.unwrap();
     for (one, former) in [("A", true), ("C", true), ("D", false)] {
-        assert_eq!(
-            ca::is_former(&mut c.conn, one).await.unwrap(),
-            former,
-            "{one}"
-        );
+        assert_eq!(ca::is_former(&mut c.conn, one).await.unwrap(), former, "{one}");
     }
 }
 

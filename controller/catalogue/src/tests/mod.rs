@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use sqlx::{AssertSqlSafe, Connection, Executor, SqlSafeStr, SqliteConnection};
+use sqlx::{AssertSqlSafe, Executor, SqlSafeStr};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{Change, EjectReason, MemberState, Refusal};
 use uuid::Uuid;
@@ -18,14 +18,14 @@ use super::command::*;
 use super::row::{ReplicaPhase, VolumePhase};
 use super::tenant::TenantWish;
 use super::*;
-use stor_cluster::upgrade::NEWEST;
+use crate::feature_version::NEWEST;
 
-mod classes;
 mod clones;
 mod contents;
 mod copies;
 mod differing;
 mod dump;
+mod fixture;
 mod forced;
 mod guests;
 mod members;
@@ -37,93 +37,10 @@ mod snapshots;
 mod view;
 
 use dump::{dump, nothing};
-
-const GIB: u64 = 1 << 30;
-
-struct Catalogue {
-    conn: SqliteConnection,
-    index: u64,
-    log: Vec<Command>,
-}
-
-impl Catalogue {
-    async fn new() -> Self {
-        let mut conn = SqliteConnection::connect("sqlite::memory:").await.unwrap();
-        MIGRATOR.run(&mut conn).await.unwrap();
-        Self {
-            conn,
-            index: 0,
-            log: Vec::new(),
-        }
-    }
-
-    async fn run(&mut self, action: Action) -> Reply {
-        // A dry run tells the same, as far as done and refused go, and leaves no trace.
-        let before = dump(&mut self.conn, nothing).await;
-        let dry = check(&mut self.conn, &action, None).await.unwrap();
-        assert_eq!(before, dump(&mut self.conn, nothing).await, "a dry run wrote");
-        self.index += 1;
-        let command = Command {
-            at: format!("2026-01-01T00:00:{:02}Z", self.index % 60),
-            by: None,
-            action,
-        };
-        let reply = apply(&mut self.conn, self.index, &command).await.unwrap();
-        match (&dry, &reply) {
-            (Ok(_), Ok(_)) => {}
-            (Err(dry), Err(reply)) => assert_eq!(dry, reply),
-            (dry, reply) => panic!("the dry run said {dry:?}, applying {reply:?}"),
-        }
-        if reply.is_err() {
-            assert_eq!(
-                before,
-                dump(&mut self.conn, nothing).await,
-                "a refused command wrote"
-            );
-        }
-        self.log.push(command);
-        reply
-    }
-
-    async fn volume(&mut self, name: &str) -> row::Volume {
-        load::volume_named(&mut self.conn, name).await.unwrap().unwrap()
-    }
-
-    async fn desired(&mut self, node: &str) -> u64 {
-        load::node(&mut self.conn, node).await.unwrap().unwrap().desired
-    }
-}
-
-fn node(name: &str, kind: NodeKind) -> Action {
-    Action::RegisterNode(NodeWish {
-        name: name.into(),
-        address: "10.0.0.1".into(),
-        kind,
-        properties: BTreeMap::from([("zone".into(), "a".into())]),
-        tenant: None,
-    })
-}
-
-fn pool_wish(node: &str) -> PoolWish {
-    PoolWish {
-        name: "sp01".into(),
-        node: node.into(),
-        kind: PoolKind::File,
-        dir: format!("/pools/{node}"),
-        devices: Vec::new(),
-        adopt: false,
-        tags: vec!["nvme".into()],
-        overprovision_milli: 20_000,
-    }
-}
-
-fn wish(size: u64) -> VolumeWish {
-    VolumeWish {
-        size,
-        replicas: Some(2),
-        ..VolumeWish::default()
-    }
-}
+use fixture::{
+    Catalogue, GIB, attach, change, cluster, gone, id, node, observed, pool_wish, row, volume, wish,
+    with_volume,
+};
 
 /// One that may have as much as it likes.
 fn tenant(name: &str) -> TenantWish {
@@ -134,103 +51,6 @@ fn tenant(name: &str) -> TenantWish {
         most_volumes: None,
         most_snapshots: None,
     }
-}
-
-fn id(n: u128) -> VolumeId {
-    VolumeId(Uuid::from_u128(n))
-}
-
-/// Volume n, `v<n>`, on s1 and s2, whose pools were created by entries 4 and 5.
-fn volume(n: u128) -> NewVolume {
-    let placement = |node: &str, pool_revision| Placement {
-        node: node.into(),
-        pool: "sp01".into(),
-        pool_revision,
-        promise_limit: 100 * GIB,
-    };
-    NewVolume {
-        id: id(n),
-        name: format!("v{n}"),
-        lineage: Lineage(Uuid::from_u128(1000 + n)),
-        wish: wish(10 * GIB),
-        min_in_sync: 1,
-        placements: vec![placement("s1", 4), placement("s2", 5)],
-    }
-}
-
-fn attach(n: u128, node: &str, epoch: u64) -> Attach {
-    Attach {
-        volume: id(n),
-        node: node.into(),
-        expect: Epoch(epoch),
-        force: false,
-        transport: "socket".into(),
-        read_only: false,
-        purpose: Purpose::User,
-        formats: false,
-        shared: false,
-        most_volumes: None,
-    }
-}
-
-fn observed(node: &str, n: u128, replica: u32) -> Action {
-    Action::ReplicasObserved {
-        node: node.into(),
-        ready: vec![(id(n), ReplicaId(replica))],
-        gone: Vec::new(),
-    }
-}
-
-fn gone(node: &str, n: u128, replica: u32) -> Action {
-    Action::ReplicasObserved {
-        node: node.into(),
-        ready: Vec::new(),
-        gone: vec![(id(n), ReplicaId(replica))],
-    }
-}
-
-fn change(n: u128, change: Change, caller: &str) -> Action {
-    Action::ChangeView {
-        volume: id(n),
-        change,
-        caller: caller.into(),
-    }
-}
-
-fn row(reply: Reply) -> stor_replication::volume_row::VolumeRow {
-    match reply {
-        Ok(Outcome::Row(row)) => *row,
-        other => panic!("expected a row, got {other:?}"),
-    }
-}
-
-/// Two storage nodes with pools and a diskless one.
-async fn cluster() -> Catalogue {
-    let mut c = Catalogue::new().await;
-    for (name, kind) in [
-        ("s1", NodeKind::Storage),
-        ("s2", NodeKind::Storage),
-        ("k1", NodeKind::Diskless),
-    ] {
-        assert_eq!(c.run(node(name, kind)).await, Ok(Outcome::Created));
-    }
-    for name in ["s1", "s2"] {
-        assert_eq!(
-            c.run(Action::CreatePool(pool_wish(name))).await,
-            Ok(Outcome::Created)
-        );
-    }
-    c
-}
-
-/// The same with volume v1, available.
-async fn with_volume() -> Catalogue {
-    let mut c = cluster().await;
-    assert_eq!(c.run(Action::CreateVolume(volume(1))).await, Ok(Outcome::Created));
-    c.run(observed("s1", 1, 0)).await.unwrap();
-    c.run(observed("s2", 1, 1)).await.unwrap();
-    assert_eq!(c.volume("v1").await.phase, VolumePhase::Available);
-    c
 }
 
 #[tokio::test]

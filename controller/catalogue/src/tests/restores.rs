@@ -1,6 +1,6 @@
 //! Volumes that begin as a snapshot.
 
-use super::snapshots::{of, with_snapshot};
+use super::fixture::{of, with_snapshot};
 use super::*;
 use crate::snapshot;
 

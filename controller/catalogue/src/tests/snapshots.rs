@@ -1,77 +1,15 @@
 //! Snapshots: made together, failed together, removed with their last copy; volumes made of them.
 
+use super::fixture::{ask, attached, change_of, of, ready, view, with_snapshot};
+use crate::audit;
 use stor_replication::ids::SnapshotId;
 use stor_replication::volume_row::SnapshotTrouble;
 
 use super::*;
 use crate::snapshot::{self, CopyPhase, SnapshotPhase};
 
-fn snap(n: u128) -> SnapshotId {
-    SnapshotId(Uuid::from_u128(500 + n))
-}
-
-/// Snapshot n of volume v<n>, for each of `volumes`, as one batch.
-pub(super) fn ask(batch: u128, name: &str, volumes: &[u128]) -> Action {
-    Action::CreateSnapshots {
-        batch: Uuid::from_u128(batch),
-        snapshots: volumes
-            .iter()
-            .map(|n| NewSnapshot {
-                id: SnapshotId(Uuid::from_u128(500 + 10 * batch + n)),
-                volume: format!("v{n}"),
-                name: name.into(),
-            })
-            .collect(),
-    }
-}
-
-pub(super) fn of(batch: u128, n: u128) -> SnapshotId {
-    snap(10 * batch + n)
-}
-
-fn ready(id: SnapshotId, n: u128, expect: View) -> Action {
-    let change = Change::SnapshotReady {
-        expect,
-        snapshot: id,
-        members: vec![ReplicaId(0), ReplicaId(1)],
-        copying: Vec::new(),
-    };
-    change_of(n, change)
-}
-
-pub(super) fn change_of(n: u128, change: Change) -> Action {
-    super::change(n, change, "k1")
-}
-
 async fn one(c: &mut Catalogue, id: SnapshotId) -> snapshot::Snapshot {
     snapshot::snapshot(&mut c.conn, id).await.unwrap().unwrap()
-}
-
-/// Volume v1, attached on k1 under epoch 1.
-async fn attached() -> Catalogue {
-    let mut c = with_volume().await;
-    row(c.run(Action::Attach(attach(1, "k1", 0))).await);
-    c
-}
-
-fn view() -> View {
-    View {
-        epoch: Epoch(1),
-        config: ConfigSeq(0),
-    }
-}
-
-/// The same with snapshot v1@a, ready, and v1 detached.
-pub(super) async fn with_snapshot() -> Catalogue {
-    let mut c = attached().await;
-    assert_eq!(c.run(ask(1, "a", &[1])).await, Ok(Outcome::Created));
-    row(c.run(ready(of(1, 1), 1, view())).await);
-    let detach = Change::Detach {
-        expect: Epoch(1),
-        clean: true,
-    };
-    row(c.run(change_of(1, detach)).await);
-    c
 }
 
 fn copy_gone(id: SnapshotId, node: &str, replica: u32) -> Action {
@@ -438,7 +376,7 @@ async fn the_audit_log_names_what_a_change_is_about() {
         ),
         (Action::CreateVolume(volume(3)), "create-volume v3".to_owned()),
     ] {
-        let summary = access::Summary::of(&action);
+        let summary = audit::Summary::of(&action);
         assert_eq!(summary.change(&mut c.conn).await.unwrap(), expected);
     }
 }

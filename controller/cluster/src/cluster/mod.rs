@@ -1,9 +1,24 @@
 //! What every part of a controller shares: the Raft node with the catalogue, what satellites report, and
 //! their sessions.
 
+mod context;
+mod followers;
+mod grpc;
+mod registration_limit;
+mod sessions;
+
+pub use context::Context;
+pub use followers::Followers;
+pub use grpc::https;
+pub(crate) use grpc::{not_leader, trouble};
+pub(crate) use sessions::Outgoing;
+pub use sessions::Sessions;
+
+use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use sqlx::{Sqlite, SqliteConnection, Transaction};
 use stor_attach_token::Signer;
 use stor_pki::{Connector, Identity};
@@ -14,14 +29,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use stor_catalogue::api_token::{By, Summary};
-use stor_catalogue::{Action, Catalogue, Command, Reply, load};
-use crate::security::credentials::Papers;
+use crate::credentials::Papers;
 use crate::observed::{Observations, Observed};
 use crate::policy::Policy;
-use crate::session::{Sessions, https};
-use crate::security::ca_rotation::Followers;
-use stor_rest::runtime;
+use stor_catalogue::audit::{By, Summary};
+use stor_catalogue::{Action, Catalogue, Command, Reply, load};
 
 /// A proposal without an outcome by then is reported as undecided.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(8);
@@ -33,23 +45,18 @@ const SETTLE: Duration = Duration::from_secs(6);
 /// Until it settled, it looks again after this time even without news.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
-tokio::task_local! {
-    static BY: By;
+thread_local! {
+    static IS_API_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Of whom this is done: nothing else than what is this tenant's may be shown. `None`: everything.
-pub fn tenant() -> Option<String> {
-    BY.try_with(|by| by.tenant.clone()).ok().flatten()
+/// Marks the current thread as one that serves API clients. Its reads use their own database connections.
+pub fn mark_api_thread() {
+    IS_API_THREAD.set(true);
 }
 
-/// Whether what belongs to `owner` may be shown to him.
-pub fn may_see(owner: Option<&String>) -> bool {
-    tenant().is_none_or(|tenant| owner == Some(&tenant))
-}
-
-/// What is proposed while `work` runs is noted as somebody's. Not what tasks do that it spawns.
-pub async fn on_behalf<F: Future>(by: By, work: F) -> F::Output {
-    BY.scope(by, work).await
+/// Whether [`mark_api_thread`] was called on the current thread.
+pub fn is_api_thread() -> bool {
+    IS_API_THREAD.get()
 }
 
 /// A controller's shared state.
@@ -105,6 +112,8 @@ impl From<sqlx::Error> for Trouble {
 /// A consistent look at everything: rows from one moment, and the observations.
 pub struct Look {
     transaction: Transaction<'static, Sqlite>,
+    /// The tenant that [`Context::look`] restricted it to.
+    tenant: Option<String>,
     /// What satellites report.
     pub seen: Observations,
 }
@@ -123,9 +132,19 @@ impl Look {
         self.seen
     }
 
-    /// What proposing an action would answer to whom this is done for.
+    /// The tenant whose objects alone the caller may see; `None` if the caller may see everything.
+    pub fn tenant(&self) -> Option<&str> {
+        self.tenant.as_deref()
+    }
+
+    /// Whether the caller may see an object that belongs to `owner`.
+    pub fn may_see(&self, owner: Option<&String>) -> bool {
+        self.tenant.is_none() || owner == self.tenant.as_ref()
+    }
+
+    /// The reply that the caller would get for proposing an action.
     pub async fn check(&mut self, action: &Action) -> Result<Reply, sqlx::Error> {
-        stor_catalogue::check(&mut self.transaction, action, tenant().as_deref()).await
+        stor_catalogue::check(&mut self.transaction, action, self.tenant.as_deref()).await
     }
 
     /// For the functions of [`stor_catalogue::load`].
@@ -150,11 +169,16 @@ impl Cluster {
         }
     }
 
-    /// Proposes a change. Cancel-safe in that nothing is left half done: the change may still happen.
-    pub async fn propose(&self, action: Action) -> Result<Reply, Trouble> {
+    /// Proposes a change of the controller's own, which is not audited; requests use [`Context::propose`].
+    /// Cancel-safe in that nothing is left half done: the change may still happen.
+    pub fn propose(&self, action: Action) -> BoxFuture<'_, Result<Reply, Trouble>> {
+        Box::pin(self.propose_by(None, action))
+    }
+
+    async fn propose_by(&self, by: Option<By>, action: Action) -> Result<Reply, Trouble> {
         let command = Command {
             at: now(),
-            by: BY.try_with(By::clone).ok(),
+            by,
             action,
         };
         let asked = command.by.clone().map(|by| (by, Summary::of(&command.action)));
@@ -188,17 +212,6 @@ impl Cluster {
         tracing::info!(target: "audit", who, origin, request, change, outcome);
     }
 
-    /// Has something noted in the audit log that is no change of the catalogue. Before it is done: a controller that
-    /// hands over the leadership can't afterwards.
-    pub async fn note(&self, what: &str) -> Result<(), Trouble> {
-        self.note_outcome(what, "begun".to_owned()).await
-    }
-
-    async fn note_outcome(&self, what: &str, outcome: String) -> Result<(), Trouble> {
-        let (name, outcome) = (what.to_owned(), Some(outcome));
-        self.propose(Action::Note { name, outcome }).await.map(drop)
-    }
-
     /// A connection to another controller, made within `limit`. Cancel-safe.
     pub async fn dial(&self, member: &MemberInfo, limit: Duration) -> Result<Channel, Status> {
         let endpoint = Endpoint::from_shared(https(&member.peer.peer_address))
@@ -212,42 +225,40 @@ impl Cluster {
             .map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// Has it noted that something failed which was noted when it began.
-    pub async fn note_failure(&self, what: &str, why: &str) {
-        if let Err(error) = self.note_outcome(what, format!("failed: {why}")).await {
-            tracing::warn!(what, why, %error, "something failed that the audit log has for begun");
-        }
-    }
-
     /// Everything that was answered to anybody before this call. Leader only. Cancel-safe.
-    pub async fn look(&self) -> Result<Look, Trouble> {
-        match self.raft.linearize_within(LINEARIZE_WITHIN).await {
-            Ok(()) => {
-                let mut look = self.look_local().await?;
-                look.seen = look.seen.listened(self.led_for());
-                if !self.settled() {
-                    let online = load::nodes_online(look.rows()).await?;
-                    look.seen = look.seen.presuming(online);
+    pub fn look(&self) -> BoxFuture<'_, Result<Look, Trouble>> {
+        Box::pin(async move {
+            match self.raft.linearize_within(LINEARIZE_WITHIN).await {
+                Ok(()) => {
+                    let mut look = self.look_local().await?;
+                    look.seen = look.seen.listened(self.led_for());
+                    if !self.settled() {
+                        let online = load::nodes_online(look.rows()).await?;
+                        look.seen = look.seen.presuming(online);
+                    }
+                    Ok(look)
                 }
-                Ok(look)
+                // A read that failed did nothing, whatever the reason: it can be asked again elsewhere.
+                Err(_) => Err(Trouble::NotLeader),
             }
-            // A read that failed did nothing, whatever the reason: it can be asked again elsewhere.
-            Err(_) => Err(Trouble::NotLeader),
-        }
+        })
     }
 
     /// What this controller has, which may be behind. Cancel-safe.
-    pub async fn look_local(&self) -> Result<Look, Trouble> {
-        // Satellites wait for no client.
-        let reader = if runtime::for_clients() {
-            self.raft.reader_for_clients()
-        } else {
-            self.raft.reader()
-        };
-        let transaction = reader.begin().await?;
-        Ok(Look {
-            transaction,
-            seen: self.observed.look(),
+    pub fn look_local(&self) -> BoxFuture<'_, Result<Look, Trouble>> {
+        Box::pin(async move {
+            // Satellites wait for no client.
+            let reader = if is_api_thread() {
+                self.raft.reader_for_clients()
+            } else {
+                self.raft.reader()
+            };
+            let transaction = reader.begin().await?;
+            Ok(Look {
+                transaction,
+                tenant: None,
+                seen: self.observed.look(),
+            })
         })
     }
 

@@ -1,19 +1,18 @@
 //! The open sessions, and how they learn that what their node should hold may have changed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use stor_proto::satellite::{Changed, FindChanges, FromController, from_controller};
 
-use super::Outgoing;
-use super::limits::News;
-use stor_catalogue::load;
-use crate::cluster::{Cluster, Trouble};
-use crate::observed::HEARTBEAT;
+use super::registration_limit::News;
+
+/// The queue of messages to one satellite.
+pub(crate) type Outgoing = mpsc::Sender<Result<FromController, tonic::Status>>;
 
 /// The open sessions of this controller.
 #[derive(Debug, Default)]
@@ -21,7 +20,7 @@ pub struct Sessions {
     open: Mutex<BTreeMap<String, Open>>,
     asked: Mutex<Asked>,
     /// What nodes say of themselves and is written.
-    pub(super) news: News,
+    pub(crate) news: News,
 }
 
 /// Looks into snapshots that were asked for, and who waits for them.
@@ -45,7 +44,7 @@ struct Open {
 }
 
 impl Sessions {
-    pub(super) fn begin(&self, node: &str, out: &Outgoing) -> (watch::Receiver<u64>, CancellationToken) {
+    pub(crate) fn begin(&self, node: &str, out: &Outgoing) -> (watch::Receiver<u64>, CancellationToken) {
         let (sender, receiver) = watch::channel(0);
         let replaced = CancellationToken::new();
         let open = Open {
@@ -60,7 +59,7 @@ impl Sessions {
     }
 
     /// Ends the registration, unless a newer session has taken the place.
-    pub(super) fn end(&self, node: &str, mine: &CancellationToken) {
+    pub(crate) fn end(&self, node: &str, mine: &CancellationToken) {
         if !mine.is_cancelled() {
             self.lock().remove(node);
         }
@@ -124,7 +123,7 @@ impl Sessions {
     }
 
     /// What a node found.
-    pub(super) fn changed(&self, node: &str, changed: Changed) {
+    pub(crate) fn changed(&self, node: &str, changed: Changed) {
         let mut asked = self.asked();
         if asked.waiting.get(&changed.id).is_some_and(|(of, _)| of == node)
             && let Some((_, waits)) = asked.waiting.remove(&changed.id)
@@ -146,38 +145,4 @@ impl Sessions {
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Open>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Tells sessions of every change of what their nodes should hold, until the Raft node ends. Many entries
-/// applied together are one look.
-pub async fn follow_desired(cluster: Arc<Cluster>) {
-    let mut applied = cluster.raft.applied();
-    let mut seen = 0;
-    loop {
-        let now_at = *applied.borrow_and_update();
-        match touched_since(&cluster, seen).await {
-            Ok(touched) => {
-                cluster.sessions.touch(&touched);
-                seen = touched
-                    .iter()
-                    .map(|(_, index)| *index)
-                    .max()
-                    .unwrap_or(seen)
-                    .max(seen);
-            }
-            Err(error) => {
-                tracing::error!(error = %error, applied = now_at, "reading what changed for satellites failed");
-                tokio::time::sleep(HEARTBEAT).await;
-                continue;
-            }
-        }
-        if applied.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-async fn touched_since(cluster: &Cluster, seen: u64) -> Result<Vec<(String, u64)>, Trouble> {
-    let mut look = cluster.look_local().await?;
-    Ok(load::desired_since(look.rows(), seen).await?)
 }

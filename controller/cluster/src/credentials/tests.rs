@@ -1,25 +1,20 @@
 use super::*;
 
-fn made() -> (tempfile::TempDir, Settings) {
+fn made() -> (tempfile::TempDir, Subject) {
     let dir = tempfile::tempdir().unwrap();
-    let address = SocketAddr::from(([127, 0, 0, 1], 1));
-    let wanted = stor_controller::settings::Wanted {
+    let subject = Subject {
         name: "c1".into(),
-        peer_listen: address,
-        api_listen: address,
-        peer_address: None,
-        api_address: None,
+        hosts: vec!["127.0.0.1".into(), "::1".into(), "localhost".into()],
     };
-    let settings = Settings::begin(dir.path(), wanted).unwrap();
     make(dir.path()).unwrap();
-    (dir, settings)
+    (dir, subject)
 }
 
 /// A directory that was copied has files of today.
 #[test]
 fn a_certificate_is_as_old_as_it_says_and_not_as_its_file() {
-    let (dir, settings) = made();
-    let papers = open(dir.path(), &settings).unwrap();
+    let (dir, subject) = made();
+    let papers = open(dir.path(), &subject).unwrap();
     let (authority, known) = (papers.authority(), papers.trust.credentials());
     let then = std::time::SystemTime::now() - Duration::from_hours(24 * 200);
     let who = Identity::controller("c1");
@@ -30,7 +25,7 @@ fn a_certificate_is_as_old_as_it_says_and_not_as_its_file() {
     let shown = stor_pki::certificate_pem(known.certificate());
     std::fs::write(&path, text.replacen(&shown, &old, 1)).unwrap();
 
-    let papers = open(dir.path(), &settings).unwrap();
+    let papers = open(dir.path(), &subject).unwrap();
     let shown = stor_pki::certificate_pem(papers.trust.credentials().certificate());
     assert_ne!(shown, old, "it would expire before it is renewed");
 }
@@ -38,8 +33,8 @@ fn a_certificate_is_as_old_as_it_says_and_not_as_its_file() {
 /// It began when its clock was behind, and the clock is right now.
 #[test]
 fn who_is_cut_off_with_an_expired_certificate_makes_another() {
-    let (dir, settings) = made();
-    let papers = open(dir.path(), &settings).unwrap();
+    let (dir, subject) = made();
+    let papers = open(dir.path(), &subject).unwrap();
     let known = papers.trust.credentials();
     papers.renew().unwrap();
     assert_eq!(papers.trust.credentials().certificate(), known.certificate());
@@ -64,8 +59,8 @@ fn who_is_cut_off_with_an_expired_certificate_makes_another() {
 
 #[test]
 fn one_that_was_killed_between_its_new_certificate_and_the_key_goes_on_with_both() {
-    let (dir, settings) = made();
-    let papers = open(dir.path(), &settings).unwrap();
+    let (dir, subject) = made();
+    let papers = open(dir.path(), &subject).unwrap();
     let (old, new) = (papers.authority(), Authority::generate().unwrap());
     let believed = Believed {
         authorities: vec![new.certificate().clone(), old.certificate().clone()],
@@ -78,7 +73,7 @@ fn one_that_was_killed_between_its_new_certificate_and_the_key_goes_on_with_both
     std::fs::write(dir.path().join(AUTHORITY), old.to_pem()).unwrap();
     std::fs::write(dir.path().join(NEXT), new.to_pem()).unwrap();
 
-    let issuing = open(dir.path(), &settings).unwrap().issuing();
+    let issuing = open(dir.path(), &subject).unwrap().issuing();
     assert_eq!(
         (issuing.authority.pin(), &*issuing.believed),
         (new.pin(), &believed)

@@ -4,7 +4,8 @@
 use stor_replication::ids::{Milestone, ReplicaId};
 use stor_replication::volume_row::{EjectReason, Member, MemberState};
 
-use super::{Asked, Node, Refusal, Wish, add_replica, placed, inventory, take};
+use super::further;
+use super::{Asked, Node, Refusal, Wish, inventory, placed, take};
 use stor_catalogue::command::{ClassWish, Placement};
 use stor_catalogue::row::{Place, ReplicaPhase, Volume};
 

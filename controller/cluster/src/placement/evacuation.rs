@@ -7,15 +7,12 @@ use std::time::Duration;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{MAX_REPLICAS, Member, MemberState};
 
-use stor_catalogue::Action;
-use stor_catalogue::command::{ClassWish, Leaving, NodeKind};
-use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
 use crate::observed::Observations;
 use crate::placement::{self, Asked};
 use crate::policy::Policy;
-
-/// Replicas that are replaced at the same time: each is a full copy.
-const AT_ONCE: usize = 16;
+use stor_catalogue::Action;
+use stor_catalogue::command::{ClassWish, Leaving, NodeKind};
+use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
 
 /// A node that is to hold nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -245,22 +242,4 @@ fn fate(
             Fate::Replace(Box::new(action), node, pool)
         }
     }
-}
-
-/// The commands for some of the steps: never more than [`AT_ONCE`] copies at a time.
-pub fn actions(steps: Vec<Step>) -> Vec<Action> {
-    let under_way = steps
-        .iter()
-        .filter(|step| matches!(step.fate, Fate::UnderWay(_)))
-        .count();
-    let mut left = AT_ONCE.saturating_sub(under_way);
-    let due = |step: Step| match step.fate {
-        Fate::GiveUp(action) => Some(*action),
-        Fate::Replace(action, ..) if left > 0 => {
-            left -= 1;
-            Some(*action)
-        }
-        Fate::Replace(..) | Fate::UnderWay(_) | Fate::Leaving | Fate::Kept(_) | Fate::Stuck(_) => None,
-    };
-    steps.into_iter().filter_map(due).collect()
 }

@@ -4,27 +4,28 @@
 //! out, and in both cases a verdict on every node. It reserves nothing; the command that creates the volume
 //! carries what was presumed and is refused when that no longer holds.
 
-mod shared_filesystem;
-mod inventory;
 mod add_replica;
 mod class_change;
-mod ranking;
+pub mod evacuation;
 mod from_snapshot;
+mod inventory;
+mod ranking;
+mod shared_filesystem;
 
 #[cfg(test)]
 mod tests;
 
-pub use from_snapshot::{Begin, begin};
-pub use class_change::{Step, follow, stand_in};
 pub use add_replica::{Asked, further, placed, take};
+pub use class_change::{Step, follow, stand_in};
+pub use from_snapshot::{Begin, begin};
 pub use inventory::{DEFAULT_REPLICAS, nodes, wish};
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::size::format as bytes;
 
-use stor_catalogue::command;
 use ranking::{Candidate, choose, why_not};
+use stor_catalogue::command;
 
 /// No new replica goes to a pool fuller than this, in percent of its capacity.
 pub const FULL_PERCENT: u64 = 95;

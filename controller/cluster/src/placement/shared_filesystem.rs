@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use stor_catalogue::row;
 use crate::observed::Observations;
+use stor_catalogue::row;
 
 /// The pools, with what is promised on their file systems for what is promised in them.
 pub(super) fn together(mut pools: Vec<row::Pool>, seen: &Observations) -> Vec<row::Pool> {
@@ -38,8 +38,8 @@ mod tests {
     use stor_proto::satellite::{PoolStatus, Status};
 
     use super::*;
-    use stor_catalogue::command::{PoolKind, PoolWish};
     use crate::observed::Heard;
+    use stor_catalogue::command::{PoolKind, PoolWish};
 
     #[test]
     fn what_is_promised_on_a_file_system_counts_in_each_pool_on_it() {

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::operations::{OperationError, restore};
 use stor_replication::ids::SnapshotId;
 
+use crate::cluster::{Cluster, Trouble};
 use stor_catalogue::command::CloneWish;
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotPhase, Which};
 use stor_catalogue::{Action, Refused};
-use crate::cluster::{Cluster, Trouble};
-
 
 /// How long one that failed is shown.
 const SHOWN: Duration = Duration::from_mins(1);
@@ -47,13 +47,13 @@ impl Clones {
 
 async fn make(cluster: &Cluster, one: &Snapshot, wish: &CloneWish) -> Result<(), Trouble> {
     let mut look = cluster.look_local().await?;
-    let drafted = stor_rest::draft_clone(&mut look, one, wish).await;
+    let drafted = restore::draft_clone(&mut look, one, wish).await;
     let more_may_come = look.end().awaits();
     let why = match drafted {
-        Err(stor_rest::NotDrafted::Trouble(trouble)) => return Err(trouble),
+        Err(OperationError::Cluster(trouble)) => return Err(trouble),
         // The next pass asks again, with more nodes.
-        Err(stor_rest::NotDrafted::Refused(_)) if more_may_come => return Ok(()),
-        Err(stor_rest::NotDrafted::Refused(why)) => why,
+        Err(_) if more_may_come => return Ok(()),
+        Err(error) => error.to_string(),
         Ok(restore) => match cluster.propose(Action::RestoreSnapshot(restore)).await? {
             // Placed with what was true a moment ago: the next pass does it again.
             Ok(_) | Err(Refused::PlacementStale { .. }) => return Ok(()),

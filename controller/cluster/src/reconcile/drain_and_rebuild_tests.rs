@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::MemberState;
 
-use super::drain_and_rebuild::{Empty, Fate, actions, nodes, steps};
+use super::drain_and_rebuild::actions;
 use super::tests::{SECOND, node_row, seen, volume};
+use crate::observed::{OFFLINE_AFTER, Observations};
+use crate::placement;
+use crate::placement::evacuation::{Empty, Fate, nodes, steps};
+use crate::policy::Policy;
 use stor_catalogue::Action;
 use stor_catalogue::command::Leaving;
 use stor_catalogue::row::{Node, Volume};
-use crate::observed::{OFFLINE_AFTER, Observations};
-use crate::placement;
-use crate::policy::Policy;
 
 fn rows(count: usize) -> Vec<Node> {
     (1..=count).map(|n| node_row(&format!("s{n}"))).collect()
@@ -251,7 +252,7 @@ fn what_one_takes_is_not_there_for_the_next() {
 
 #[test]
 fn not_all_at_once() {
-    let step = |n: u32| super::drain_and_rebuild::Step {
+    let step = |n: u32| placement::evacuation::Step {
         volume: format!("v{n}"),
         replica: ReplicaId(0),
         node: "s1".into(),

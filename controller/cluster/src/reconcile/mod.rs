@@ -5,16 +5,16 @@
 //! with its own preconditions, so that a leader that does not know it was replaced does no harm. Nothing
 //! here is remembered that a new leader could not find out again.
 
-mod repair_events;
-mod offline_resync;
-mod multi_attach;
+mod clones;
+mod drain_and_rebuild;
 #[cfg(test)]
 mod drain_and_rebuild_tests;
-pub mod drain_and_rebuild;
-mod recovery;
+mod multi_attach;
 mod node_reports;
+mod offline_resync;
 mod pending_changes;
-mod clones;
+mod recovery;
+mod repair_events;
 mod scrubs;
 mod snapshots;
 #[cfg(test)]
@@ -24,15 +24,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::placement::evacuation;
 use futures_util::future::join_all;
 use stor_raft::Leadership;
 use tokio::sync::watch;
 
-use stor_catalogue::Action;
-use stor_catalogue::ca;
-use stor_catalogue::load::{self, Which};
-use stor_catalogue::row::{Node, Volume};
-use stor_catalogue::snapshot;
 use crate::cluster::{Cluster, Look, Trouble};
 use crate::observed::Observations;
 use crate::placement;
@@ -41,6 +37,11 @@ use clones::Clones;
 use offline_resync::Healing;
 use repair_events::Mended;
 use snapshots::Batches;
+use stor_catalogue::Action;
+use stor_catalogue::ca;
+use stor_catalogue::load::{self, Which};
+use stor_catalogue::row::{Node, Volume};
+use stor_catalogue::snapshot;
 
 /// Even when nothing moves, time does: nodes go offline by silence.
 const TICK: Duration = Duration::from_secs(1);
@@ -154,7 +155,7 @@ async fn actions(
     actions.extend(node_reports::lost_owners(&detaching, &seen, led));
     let shared = load::volumes_which(look.rows(), Which::Shared).await?;
     actions.extend(multi_attach::decide(&shared, &seen, led));
-    let empty = drain_and_rebuild::nodes(&nodes, &seen, cluster.policy, settled, jiff::Timestamp::now());
+    let empty = evacuation::nodes(&nodes, &seen, cluster.policy, settled, jiff::Timestamp::now());
     let gone = empty
         .iter()
         .filter(|empty| empty.lost)
@@ -178,7 +179,9 @@ async fn actions(
     actions.extend(pending_changes::growing(&growing, &seen));
     actions.extend(pending_changes::bereft(&bereft));
     if !empty.is_empty() {
-        actions.extend(drain_and_rebuild::actions(plan_emptying(&mut look, &empty).await?));
+        actions.extend(drain_and_rebuild::actions(
+            plan_emptying(&mut look, &empty).await?,
+        ));
     }
     if settled && look_at.is_time(Instant::now()) {
         actions.extend(due_scrubs(&mut look, cluster.policy).await?);
@@ -216,8 +219,8 @@ async fn due_scrubs(look: &mut Look, policy: Policy) -> Result<Vec<Action>, Trou
 /// What becomes of every replica on these nodes, in the order of volumes.
 pub async fn plan_emptying(
     look: &mut Look,
-    empty: &[drain_and_rebuild::Empty],
-) -> Result<Vec<drain_and_rebuild::Step>, Trouble> {
+    empty: &[evacuation::Empty],
+) -> Result<Vec<evacuation::Step>, Trouble> {
     let mut volumes: BTreeMap<String, Volume> = BTreeMap::new();
     for empty in empty {
         let on = load::volumes_which(look.rows(), Which::On(&empty.node)).await?;
@@ -234,7 +237,7 @@ pub async fn plan_emptying(
     let tenants = stor_catalogue::tenant::all(look.rows()).await?;
     let nodes = placement::nodes(&nodes, &pools, &tenants, &look.seen);
     let volumes: Vec<Volume> = volumes.into_values().collect();
-    Ok(drain_and_rebuild::steps(empty, &volumes, &classes, nodes))
+    Ok(evacuation::steps(empty, &volumes, &classes, nodes))
 }
 
 /// Looked at only while something is in doubt: that goes through all that every node reports.

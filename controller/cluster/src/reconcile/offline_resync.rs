@@ -15,12 +15,12 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::{Member, MemberState};
 
 use super::pending_changes::are_there;
+use crate::observed::Observations;
 use stor_catalogue::Action;
 use stor_catalogue::command::{Attach, Purpose};
 use stor_catalogue::row::{Volume, VolumePhase};
 use stor_catalogue::scrub::Scrub;
 use stor_catalogue::snapshot::MOST_AT_ONCE;
-use crate::observed::Observations;
 
 /// A need must last this long: a user who detaches here and attaches there comes first.
 const DELAY: Duration = Duration::from_secs(2);

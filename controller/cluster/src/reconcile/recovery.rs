@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::recovery::stale_catalogue::{Findings, Standing, standing};
+use crate::observed::Observations;
+use crate::recovery::{Findings, Standing, standing};
 use stor_catalogue::Action;
 use stor_catalogue::command::NodeKind;
 use stor_catalogue::row::{History, Node, Volume, VolumePhase};
-use crate::observed::Observations;
 use stor_pki::Revoked;
 
 /// Rows of one command.

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use stor_replication::ids::{ReplicaId, VolumeId};
 
-use stor_catalogue::Action;
 use crate::observed::Observations;
+use stor_catalogue::Action;
 
 /// Findings remembered as told. With more, the catalogue is asked again, which knows what was said.
 const MOST: usize = 4096;

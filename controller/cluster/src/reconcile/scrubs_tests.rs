@@ -5,13 +5,13 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::MemberState;
 use uuid::Uuid;
 
-use stor_controller::tests::{seen, volume};
-use super::node_reports;
+use super::decide;
+use crate::policy::Policy;
+use crate::reconcile::tests::{seen, volume};
 use stor_catalogue::Action;
 use stor_catalogue::command::ClassWish;
 use stor_catalogue::row::{Class, Volume};
 use stor_catalogue::scrub::{Scrub, ScrubPhase};
-use crate::policy::Policy;
 
 /// Made on the first of January, on s1 and s2.
 fn made(name: &str, number: u128) -> Volume {

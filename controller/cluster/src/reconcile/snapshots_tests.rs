@@ -5,10 +5,10 @@ use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, Sna
 use stor_replication::volume_row::{Member, MemberState, VolumeRow};
 
 use super::*;
-use stor_catalogue::command::{Limits, Purpose, VolumeWish};
-use stor_catalogue::row::{Attachment, Place, VolumePhase};
-use stor_catalogue::snapshot::Copy;
 use crate::observed::Heard;
+use stor_catalogue::command::Purpose;
+use stor_catalogue::row::{Attachment, Place};
+use stor_catalogue::snapshot::Copy;
 
 fn id(n: u128) -> Uuid {
     Uuid::from_u128(n)
@@ -45,7 +45,16 @@ fn snapshot(n: u128, phase: SnapshotPhase) -> Snapshot {
 /// Volume n, attached on k1 under epoch 1.
 fn volume(n: u128) -> Volume {
     Volume {
-        row: VolumeRow {
+        name: format!("v{n}"),
+        attachment: Some(Attachment {
+            transport: "socket".into(),
+            read_only: false,
+            purpose: Purpose::User,
+            detaching: false,
+            shared: false,
+            number: 0,
+        }),
+        ..crate::tests::volume_of(VolumeRow {
             volume: VolumeId(id(n)),
             size: 4096,
             revision: 3,
@@ -59,33 +68,7 @@ fn volume(n: u128) -> Volume {
             lineage: Lineage(id(9)),
             min_in_sync: 1,
             replicas: BTreeMap::new(),
-        },
-        name: format!("v{n}"),
-        phase: VolumePhase::Available,
-        wish: VolumeWish {
-            size: 4096,
-            ..VolumeWish::default()
-        },
-        created: String::new(),
-        places: BTreeMap::new(),
-        attachment: Some(Attachment {
-            transport: "socket".into(),
-            read_only: false,
-            purpose: Purpose::User,
-            detaching: false,
-            shared: false,
-            number: 0,
-        }),
-        guests: BTreeMap::new(),
-        cut_off: BTreeMap::new(),
-        doubt: false,
-        grow_to: None,
-        scrub: None,
-        blank: false,
-        retired: false,
-        goes_back: false,
-        properties: BTreeMap::new(),
-        limits: Limits::default(),
+        })
     }
 }
 

@@ -11,11 +11,11 @@ use uuid::Uuid;
 
 use super::node_reports;
 use super::offline_resync::Healing;
+use crate::observed::{Heard, LOST_AFTER, OFFLINE_AFTER, Observations};
 use stor_catalogue::Action;
-use stor_catalogue::command::{Limits, NodeKind, Purpose, VolumeWish};
+use stor_catalogue::command::{NodeKind, Purpose};
 use stor_catalogue::load::Moving;
 use stor_catalogue::row::{Attachment, CutOff, Node, Place, ReplicaPhase, Volume, VolumePhase};
-use crate::observed::{Heard, LOST_AFTER, OFFLINE_AFTER, Observations};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 /// How long a leader led that has heard everybody who is there.
@@ -44,7 +44,8 @@ pub(crate) fn volume() -> Volume {
         replaces: None,
     };
     Volume {
-        row: VolumeRow {
+        places: BTreeMap::from([(ReplicaId(0), place.clone()), (ReplicaId(1), place)]),
+        ..crate::tests::volume_of(VolumeRow {
             volume: id(),
             size: 4096,
             revision: 9,
@@ -61,26 +62,7 @@ pub(crate) fn volume() -> Volume {
                 (ReplicaId(0), member("s1", MemberState::InSync)),
                 (ReplicaId(1), member("s2", stale)),
             ]),
-        },
-        name: "db1".into(),
-        phase: VolumePhase::Available,
-        wish: VolumeWish {
-            size: 4096,
-            ..VolumeWish::default()
-        },
-        created: String::new(),
-        places: BTreeMap::from([(ReplicaId(0), place.clone()), (ReplicaId(1), place)]),
-        attachment: None,
-        guests: BTreeMap::new(),
-        cut_off: BTreeMap::new(),
-        doubt: false,
-        grow_to: None,
-        scrub: None,
-        blank: false,
-        retired: false,
-        goes_back: false,
-        properties: BTreeMap::new(),
-        limits: Limits::default(),
+        })
     }
 }
 

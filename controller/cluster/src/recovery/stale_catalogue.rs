@@ -1,7 +1,7 @@
 //! A catalogue that is older than the data: what shows it, and the operator's way out.
 //!
 //! After a restore from a backup every row is in doubt. [`Findings`] gather what the nodes say of volumes, whether
-//! the catalogue knows them or not; [`standing`] tells what that means for a row, [`adoption`] what the row
+//! the catalogue knows them or not; [`standing`] tells what that means for a row, [`super::adoption`] what the row
 //! would have to be. Pure: rows and observations in, verdicts out.
 //!
 //! Promises: a row is held for right only when every storage node was heard in this history and looked through all
@@ -16,12 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use stor_proto::satellite::{EngineStatus, ReplicaState, ReplicaStatus};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
 
-pub use crate::recovery::adopt::{Adopting, Cannot, adoption};
-
+use crate::observed::Observations;
 use stor_catalogue::command::NodeKind;
 use stor_catalogue::is_above;
 use stor_catalogue::row::{Node, ReplicaPhase, Volume};
-use crate::observed::Observations;
 
 /// A replica that a node reports.
 #[derive(Clone, Copy, Debug)]

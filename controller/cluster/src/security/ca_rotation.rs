@@ -14,10 +14,10 @@
 //! not heard of the new authority yet believes it all the same, by the bridge that is shown with its certificates. The leader
 //! keeps in memory how far the others are, and asks again when it has just begun to lead.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use stor_pki::{Authority, AuthorityError, Believed, Pin, fingerprint};
 use stor_proto::trust::members_client::MembersClient;
 use stor_proto::trust::{Succeeded, Successor};
@@ -25,11 +25,11 @@ use stor_raft::MemberInfo;
 use thiserror::Error;
 use tonic::Status;
 
+use crate::cluster::{Cluster, Context, Look, Trouble};
+use crate::credentials::{IdentityError, Issuing};
 use stor_catalogue::ca::{self, Succession};
 use stor_catalogue::{Action, Refused, load};
-use crate::cluster::{Cluster, Look, Trouble};
-use crate::security::credentials::{IdentityError, Issuing};
-use crate::session::quiet::Quiet;
+use stor_host::log_limit::SharedLogLimiter;
 
 /// Between looks while the others are asked how far they are.
 const ASK: Duration = Duration::from_secs(1);
@@ -41,20 +41,6 @@ const ANSWER: Duration = Duration::from_secs(2);
 const KEPT: Duration = Duration::from_secs(8);
 /// For this controller's catalogue to name an authority whose key it was sent: it is a heartbeat behind the leader's.
 const NAMED: Duration = Duration::from_secs(5);
-
-/// What is known of the other controllers, by their Raft ids: a digest of what each shows and believes.
-#[derive(Debug, Default)]
-pub struct Followers(Mutex<BTreeMap<u64, String>>);
-
-impl Followers {
-    fn get(&self, member: &MemberInfo) -> Option<String> {
-        self.lock().get(&member.peer.id).cloned()
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// No other authority was begun with.
 #[derive(Debug, Error)]
@@ -88,42 +74,45 @@ pub enum BeginError {
 
 /// Makes another authority, which issues certificates from now on. Leader only. Repeated after a crash it makes another one,
 /// which takes the place of the one that was prepared.
-pub async fn begin(cluster: &Arc<Cluster>) -> Result<(), BeginError> {
-    let away = |member: &MemberInfo, status: &Status| BeginError::Away {
-        name: member.peer.name.clone(),
-        why: status.message().to_owned(),
-    };
-    // Nothing is left of what could not even begin.
-    for member in others(cluster) {
-        answers(cluster, &member)
-            .await
-            .map_err(|status| away(&member, &status))?;
-    }
-    let old = cluster.papers.authority();
-    let new = Authority::generate()?;
-    let of = Succession {
-        new: new.certificate_pem(),
-        old: old.certificate_pem(),
-        bridge: stor_pki::certificate_pem(&new.bridge(&old)?),
-    };
-    cluster.propose(Action::PrepareAuthority(of.clone())).await??;
-    if !keep(cluster, new.to_pem()).await? {
-        return Err(BeginError::Overtaken);
-    }
-    for member in others(cluster) {
-        let answer = tell(cluster, &member, &new, KEPT).await;
-        let answer = answer.map_err(|status| away(&member, &status))?;
-        if !answer.there {
-            let next = next(&mut cluster.look_local().await?).await?;
-            return Err(if next == Some(new.pin()) {
-                away(&member, &Status::internal("it did not keep the key"))
-            } else {
-                BeginError::Overtaken
-            });
+pub fn begin(ctx: &Context) -> BoxFuture<'_, Result<(), BeginError>> {
+    Box::pin(async move {
+        let cluster = ctx.cluster();
+        let away = |member: &MemberInfo, status: &Status| BeginError::Away {
+            name: member.peer.name.clone(),
+            why: status.message().to_owned(),
+        };
+        // Nothing is left of what could not even begin.
+        for member in others(cluster) {
+            answers(cluster, &member)
+                .await
+                .map_err(|status| away(&member, &status))?;
         }
-    }
-    cluster.propose(Action::SucceedAuthority(of)).await??;
-    Ok(())
+        let old = cluster.papers.authority();
+        let new = Authority::generate()?;
+        let of = Succession {
+            new: new.certificate_pem(),
+            old: old.certificate_pem(),
+            bridge: stor_pki::certificate_pem(&new.bridge(&old)?),
+        };
+        ctx.propose(Action::PrepareAuthority(of.clone())).await??;
+        if !keep(cluster, new.to_pem()).await? {
+            return Err(BeginError::Overtaken);
+        }
+        for member in others(cluster) {
+            let answer = tell(cluster, &member, &new, KEPT).await;
+            let answer = answer.map_err(|status| away(&member, &status))?;
+            if !answer.there {
+                let next = next(&mut cluster.look_local().await?).await?;
+                return Err(if next == Some(new.pin()) {
+                    away(&member, &Status::internal("it did not keep the key"))
+                } else {
+                    BeginError::Overtaken
+                });
+            }
+        }
+        ctx.propose(Action::SucceedAuthority(of)).await??;
+        Ok(())
+    })
 }
 
 /// Keeps the key of an authority that the catalogue names as the next one, or as the one that issues; whether it does.
@@ -231,7 +220,7 @@ async fn in_time<T>(limit: Duration, asking: impl Future<Output = Result<T, Stat
 /// Has this controller show and believe what the catalogue says, for as long as it runs, and helps others to.
 pub async fn run(cluster: Arc<Cluster>) {
     let (mut applied, mut changes) = (cluster.raft.applied(), cluster.papers.changes());
-    let said = Quiet::default();
+    let said = SharedLogLimiter::default();
     loop {
         applied.borrow_and_update();
         changes.borrow_and_update();
@@ -245,7 +234,7 @@ pub async fn run(cluster: Arc<Cluster>) {
         match followed {
             Ok(()) => {}
             Err(error) => {
-                if let Some(times) = said.say(std::time::Instant::now(), &error.to_string()) {
+                if let Some(times) = said.admit(&error.to_string()) {
                     tracing::warn!(%error, times, "the controller's certificate is not what it should be yet");
                 }
             }
@@ -289,10 +278,12 @@ pub async fn agreed(cluster: &Cluster) -> Result<Believed, Trouble> {
 }
 
 /// Fingerprint of the authority that certificates are to be of.
-pub async fn present(cluster: &Cluster, look: &mut Look) -> Result<Pin, Trouble> {
-    let believed = to_believe(cluster, look).await?;
-    let first = believed.authorities.first().map(fingerprint);
-    Ok(first.unwrap_or_else(|| cluster.papers.authority().pin()))
+pub fn present<'a>(cluster: &'a Cluster, look: &'a mut Look) -> BoxFuture<'a, Result<Pin, Trouble>> {
+    Box::pin(async move {
+        let believed = to_believe(cluster, look).await?;
+        let first = believed.authorities.first().map(fingerprint);
+        Ok(first.unwrap_or_else(|| cluster.papers.authority().pin()))
+    })
 }
 
 async fn follow(cluster: &Arc<Cluster>) -> Result<(), FollowError> {
@@ -373,50 +364,52 @@ pub struct Progress {
 }
 
 /// What the leader sees of it.
-pub async fn progress(cluster: &Cluster, look: &mut Look) -> Result<Progress, Trouble> {
-    let issuing = present(cluster, look).await?.to_string();
-    let believed = to_believe(cluster, look).await?;
-    let former = believed.authorities.get(1);
-    let former = former.map(|former| fingerprint(former).to_string());
-    let (tokens, tenants) = if former.is_some() {
-        ca::tokens_of_others(look.rows(), &issuing, &crate::cluster::now()).await?
-    } else {
-        (Vec::new(), Vec::new())
-    };
-    let digest = believed.digest();
-    let told = |known: Option<String>, object: String| {
-        let why = match known {
-            Some(known) if known == digest => return None,
-            Some(_) => "has not taken it over yet",
-            None => "is not connected",
+pub fn progress<'a>(cluster: &'a Cluster, look: &'a mut Look) -> BoxFuture<'a, Result<Progress, Trouble>> {
+    Box::pin(async move {
+        let issuing = present(cluster, look).await?.to_string();
+        let believed = to_believe(cluster, look).await?;
+        let former = believed.authorities.get(1);
+        let former = former.map(|former| fingerprint(former).to_string());
+        let (tokens, tenants) = if former.is_some() {
+            ca::tokens_of_others(look.rows(), &issuing, &crate::cluster::now()).await?
+        } else {
+            (Vec::new(), Vec::new())
         };
-        let why = why.to_owned();
-        Some(Behind { object, why })
-    };
-    let (me, mine) = (&cluster.raft.me().name, cluster.papers.issuing().believed);
-    let mut behind: Vec<Behind> = told(Some(mine.digest()), format!("controller/{me}"))
-        .into_iter()
-        .collect();
-    for member in others(cluster) {
-        let known = cluster.followers.get(&member);
-        // Nobody was asked while there was nothing to ask for.
-        if known.is_some() || former.is_some() {
-            behind.extend(told(known, format!("controller/{}", member.peer.name)));
+        let digest = believed.digest();
+        let told = |known: Option<String>, object: String| {
+            let why = match known {
+                Some(known) if known == digest => return None,
+                Some(_) => "has not taken it over yet",
+                None => "is not connected",
+            };
+            let why = why.to_owned();
+            Some(Behind { object, why })
+        };
+        let (me, mine) = (&cluster.raft.me().name, cluster.papers.issuing().believed);
+        let mut behind: Vec<Behind> = told(Some(mine.digest()), format!("controller/{me}"))
+            .into_iter()
+            .collect();
+        for member in others(cluster) {
+            let known = cluster.followers.get(&member);
+            // Nobody was asked while there was nothing to ask for.
+            if known.is_some() || former.is_some() {
+                behind.extend(told(known, format!("controller/{}", member.peer.name)));
+            }
         }
-    }
-    let nodes = load::nodes(look.rows()).await?;
-    // Of one that never joined nobody needs to know.
-    let joined = ca::joined(look.rows()).await?;
-    let nodes = nodes.iter().filter(|node| joined.contains(&node.name));
-    behind.extend(nodes.filter_map(|node| {
-        let known = look.seen.node(&node.name).map(|heard| heard.believed.clone());
-        told(known, format!("node/{}", node.name))
-    }));
-    Ok(Progress {
-        issuing,
-        former,
-        behind,
-        tokens,
-        tenants,
+        let nodes = load::nodes(look.rows()).await?;
+        // Of one that never joined nobody needs to know.
+        let joined = ca::joined(look.rows()).await?;
+        let nodes = nodes.iter().filter(|node| joined.contains(&node.name));
+        behind.extend(nodes.filter_map(|node| {
+            let known = look.seen.node(&node.name).map(|heard| heard.believed.clone());
+            told(known, format!("node/{}", node.name))
+        }));
+        Ok(Progress {
+            issuing,
+            former,
+            behind,
+            tokens,
+            tenants,
+        })
     })
 }

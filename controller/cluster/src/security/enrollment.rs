@@ -1,28 +1,26 @@
 //! Takes programs into the cluster: whoever comes with a token gets a certificate for the name it was made for.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use stor_pki::{Authority, Believed, Caller, Identity, KeyId, PublicKey, Role, Secret};
 use stor_proto::trust as proto;
 use stor_proto::trust::members_server::{Members, MembersServer};
 use tonic::{Request, Response, Status};
 
-use stor_catalogue::api_token::By;
-use stor_catalogue::{Action, load};
-use crate::cluster::{Cluster, on_behalf};
-use crate::security::credentials::IdentityError;
-use crate::session::quiet::Quiet;
-use crate::session::{not_leader, trouble};
-use crate::upgrade;
+use crate::cluster::{Cluster, Context};
+use crate::cluster::{not_leader, trouble};
+use crate::credentials::IdentityError;
 use crate::security::ca_rotation;
+use stor_catalogue::audit::By;
+use stor_catalogue::{Action, load};
+use stor_host::log_limit::SharedLogLimiter;
 
 /// The gRPC service.
 #[derive(Debug)]
 pub struct Service {
     cluster: Arc<Cluster>,
     /// Why somebody was not taken in.
-    refused: Quiet,
+    refused: SharedLogLimiter,
 }
 
 impl Service {
@@ -30,7 +28,7 @@ impl Service {
     pub fn new(cluster: Arc<Cluster>) -> MembersServer<Self> {
         MembersServer::new(Self {
             cluster,
-            refused: Quiet::default(),
+            refused: SharedLogLimiter::default(),
         })
     }
 
@@ -123,13 +121,14 @@ impl Members for Service {
         let checked = look.check(&action).await;
         drop(look);
         let done = match checked.map_err(|error| trouble(&self.cluster, &error.into()))? {
-            Ok(_) => on_behalf(by, self.cluster.propose(action))
+            Ok(_) => Context::new(Arc::clone(&self.cluster), by)
+                .propose(action)
                 .await
                 .map_err(|t| trouble(&self.cluster, &t))?,
             refused => refused,
         };
         if let Err(refused) = done {
-            if let Some(times) = self.refused.say(Instant::now(), &refused.to_string()) {
+            if let Some(times) = self.refused.admit(&refused.to_string()) {
                 tracing::warn!(%who, ?from, %refused, times, "somebody was not taken into the cluster");
             }
             return Err(Status::permission_denied(refused.to_string()));
@@ -169,7 +168,7 @@ impl Members for Service {
         request: Request<proto::LevelRequest>,
     ) -> Result<Response<proto::LevelReply>, Status> {
         Caller::require(&request, Role::Controller)?;
-        let newest = upgrade::NEWEST;
+        let newest = stor_catalogue::feature_version::NEWEST;
         Ok(Response::new(proto::LevelReply { newest }))
     }
 

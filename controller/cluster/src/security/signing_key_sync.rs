@@ -16,9 +16,9 @@ use stor_proto::peer::{KeyReply, KeyRequest};
 use stor_raft::MemberInfo;
 use tonic::{Request, Response, Status};
 
+use crate::cluster::{Cluster, Trouble};
 use stor_catalogue::row::Signer;
 use stor_catalogue::{Action, load};
-use crate::cluster::{Cluster, Trouble};
 
 /// Between looks at the list and at who is a member.
 const LOOK: Duration = Duration::from_secs(1);

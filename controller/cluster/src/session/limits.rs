@@ -1,10 +1,8 @@
 //! How much a node may have the controllers hold and write, whatever it sends: the machine of a tenant's node is the tenant's.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -16,16 +14,12 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 
-use stor_catalogue::load;
 use crate::cluster::Cluster;
+use stor_catalogue::load;
 
 /// Largest message of a tenant's node, in bytes. It tells of what is attached there, some 400 bytes for each volume. What is read of
 /// a hostile message takes up to 200 times its size for a moment.
 const OF_A_TENANT: usize = 512 << 10;
-
-/// Times that a node may say something else of itself one after the other, and after how long once more. Each is written in the
-/// catalogue; one that starts, is updated or gets another address does it once.
-const NEWS: (u32, Duration) = (20, Duration::from_mins(1));
 
 /// The service of sessions, with the largest message that each caller may send.
 #[derive(Clone, Debug)]
@@ -88,45 +82,5 @@ impl Service<Request<Body>> for Measured {
             service.call(request).await
         }
         .boxed()
-    }
-}
-
-/// How often each node has said something else of itself lately.
-#[derive(Debug, Default)]
-pub(super) struct News(Mutex<BTreeMap<String, (u32, Instant)>>);
-
-impl News {
-    /// Whether what a registered node says now may be written.
-    pub(super) fn take(&self, node: &str, now: Instant) -> bool {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Who was silent for long enough has all of it again.
-        all.retain(|_, (told, since)| now.saturating_duration_since(*since) < NEWS.1 * *told);
-        let (told, since) = all.entry(node.to_owned()).or_insert((0, now));
-        while *told > 0 && now.saturating_duration_since(*since) >= NEWS.1 {
-            *told -= 1;
-            *since += NEWS.1;
-        }
-        let may = *told < NEWS.0;
-        if may {
-            *told += 1;
-        }
-        may
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_node_that_is_another_one_each_time_is_written_seldom() {
-        let (news, begin) = (News::default(), Instant::now());
-        let told = |node, at| (0..100).filter(|_| news.take(node, at)).count();
-        assert_eq!(told("k1", begin), 20);
-        assert_eq!(told("k1", begin + NEWS.1 / 2), 0);
-        assert_eq!(told("k1", begin + NEWS.1 * 3), 3);
-        assert_eq!(told("s1", begin), 20, "another one has its own");
-        assert_eq!(told("k1", begin + NEWS.1 * 60), 20);
-        assert_eq!(news.0.lock().unwrap().len(), 1, "who is silent is forgotten");
     }
 }

@@ -7,13 +7,12 @@
 //! A second session of a node replaces the first. When leadership is lost, all sessions end, so that
 //! satellites dial the new leader. Nothing in a session is state: it can end at any moment.
 
-mod view_changes;
-mod registry;
 pub mod desired;
 mod limits;
-pub(crate) mod quiet;
+mod notify;
 #[cfg(test)]
 mod tests;
+mod view_changes;
 pub mod wire;
 
 use std::pin::Pin;
@@ -34,16 +33,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 pub use limits::Measured;
-pub use registry::{Sessions, follow_desired};
+pub use notify::follow_desired;
 
-use self::quiet::Quiet;
-use stor_catalogue::row::{self, History};
-use stor_catalogue::{Action, Kind, Object, Refused, load};
-use crate::cluster::{Cluster, Trouble, now};
-use crate::security::enrollment;
+use crate::cluster::{Cluster, Outgoing, https, not_leader, now, trouble};
 use crate::observed::{HEARTBEAT, Heard};
 use crate::security::attach_tokens::{self, Issuer};
 use crate::security::ca_rotation;
+use crate::security::enrollment;
+use stor_catalogue::row::{self, History};
+use stor_catalogue::{Action, Kind, Object, Refused, load};
+use stor_host::log_limit::SharedLogLimiter;
 
 /// Version of the protocol spoken.
 const PROTOCOL: u32 = 1;
@@ -67,10 +66,8 @@ const SILENCE: Duration = Duration::from_secs(15);
 pub struct Service {
     cluster: Arc<Cluster>,
     /// Why sessions ended.
-    ended: Arc<Quiet>,
+    ended: Arc<SharedLogLimiter>,
 }
-
-type Outgoing = mpsc::Sender<Result<FromController, Status>>;
 
 #[tonic::async_trait]
 impl Satellites for Service {
@@ -95,7 +92,7 @@ impl Satellites for Service {
                     Code::NotFound | Code::FailedPrecondition | Code::PermissionDenied
                 );
                 let times = if refused {
-                    ended.say(Instant::now(), status.message())
+                    ended.admit(status.message())
                 } else {
                     Some(1)
                 };
@@ -110,38 +107,10 @@ impl Satellites for Service {
     }
 }
 
-/// Where controllers and satellites meet: TLS always.
-pub fn https(address: &str) -> String {
-    format!("https://{address}")
-}
-
 /// Where satellites reach the controllers.
 fn controllers(cluster: &Cluster) -> Vec<String> {
     let members = cluster.raft.members().into_iter();
     members.map(|member| https(&member.peer.peer_address)).collect()
-}
-
-/// Refuses a session and names the leader where it is known.
-pub(crate) fn not_leader(cluster: &Cluster) -> Status {
-    let mut status = Status::failed_precondition("this controller does not lead the cluster");
-    let leadership = cluster.raft.leadership().borrow().clone();
-    if let Some(leader) = leadership.leader.filter(|_| !leadership.is_self)
-        && let Ok(address) = https(&leader.peer_address).parse()
-    {
-        status.metadata_mut().insert("stor-leader", address);
-    }
-    status
-}
-
-pub(crate) fn trouble(cluster: &Cluster, trouble: &Trouble) -> Status {
-    match trouble {
-        Trouble::NotLeader => not_leader(cluster),
-        Trouble::Undecided(_) | Trouble::TooLarge(_) => Status::unavailable(trouble.to_string()),
-        Trouble::Database(source) => {
-            tracing::error!(error = %source, "reading the catalogue for a satellite failed");
-            Status::internal(trouble.to_string())
-        }
-    }
 }
 
 async fn run(

@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use super::desired::desired;
 use super::wire::{self, Malformed};
-use stor_catalogue::command::{Limits, PoolKind, Purpose, VolumeWish};
-use stor_catalogue::row::{Attachment, Place, PoolOn, ReplicaPhase, Volume, VolumePhase};
+use stor_catalogue::command::{PoolKind, Purpose};
+use stor_catalogue::row::{Attachment, Place, PoolOn, ReplicaPhase, Volume};
 
 fn volume() -> Volume {
     let id = VolumeId(Uuid::from_u128(1));
@@ -29,7 +29,19 @@ fn volume() -> Volume {
         replaces: None,
     };
     Volume {
-        row: VolumeRow {
+        places: BTreeMap::from([
+            (ReplicaId(0), place(ReplicaPhase::Ready)),
+            (ReplicaId(1), place(ReplicaPhase::Creating)),
+        ]),
+        attachment: Some(Attachment {
+            transport: "socket".into(),
+            read_only: false,
+            purpose: Purpose::User,
+            detaching: false,
+            shared: false,
+            number: 0,
+        }),
+        ..crate::tests::volume_of(VolumeRow {
             volume: id,
             size: 4096,
             revision: 9,
@@ -49,36 +61,7 @@ fn volume() -> Volume {
                 ),
                 (ReplicaId(1), member("s2", stale, Some(ConfigSeq(2)))),
             ]),
-        },
-        name: "db1".into(),
-        phase: VolumePhase::Available,
-        wish: VolumeWish {
-            size: 4096,
-            ..VolumeWish::default()
-        },
-        created: String::new(),
-        places: BTreeMap::from([
-            (ReplicaId(0), place(ReplicaPhase::Ready)),
-            (ReplicaId(1), place(ReplicaPhase::Creating)),
-        ]),
-        attachment: Some(Attachment {
-            transport: "socket".into(),
-            read_only: false,
-            purpose: Purpose::User,
-            detaching: false,
-            shared: false,
-            number: 0,
-        }),
-        guests: BTreeMap::new(),
-        cut_off: BTreeMap::new(),
-        doubt: false,
-        grow_to: None,
-        scrub: None,
-        blank: false,
-        retired: false,
-        goes_back: false,
-        properties: BTreeMap::new(),
-        limits: Limits::default(),
+        })
     }
 }
 

@@ -6,9 +6,9 @@ use stor_replication::volume_row::{Change, Refusal, VolumeRow};
 
 use super::desired;
 use super::wire::{self, Malformed};
-use stor_catalogue::{Action, Outcome, Refused, is_above, load};
 use crate::cluster::{Cluster, Trouble};
 use crate::security::attach_tokens::Issuer;
+use stor_catalogue::{Action, Outcome, Refused, is_above, load};
 
 /// The catalogue is older than what the satellite knows, or may be.
 const BEHIND: &str = "catalogue-behind";

@@ -4,11 +4,11 @@ use stor_api::objects::{Check, Severity};
 use stor_proto::satellite::SnapshotCopyState;
 
 use super::health::{Facts, check};
+use crate::observed::Observations;
+use crate::placement::evacuation::Fate;
 use stor_catalogue::command::Leaving;
 use stor_catalogue::row::Node;
 use stor_catalogue::snapshot::{CopyPhase, Snapshot, SnapshotPhase};
-use crate::observed::Observations;
-use crate::reconcile::drain_and_rebuild::Fate;
 
 /// Of one kind of obstacle, this many are named.
 const NAMED: usize = 3;

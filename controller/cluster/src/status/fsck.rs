@@ -12,10 +12,10 @@ use stor_proto::satellite::{ReplicaState, ReplicaStatus, SnapshotCopyState};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
 
 use super::health::check;
+use crate::observed::Observations;
 use stor_catalogue::is_above;
 use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
 use stor_catalogue::snapshot::{CopyPhase, Snapshot, SnapshotPhase};
-use crate::observed::Observations;
 
 /// Everything that differs, by what it is about.
 pub fn differences(

@@ -15,11 +15,11 @@ use super::recovery;
 use super::scrubs;
 use super::summary;
 use super::volume::{LAST, REPLACE};
+use crate::observed::Observations;
+use crate::placement::evacuation::Step;
+use crate::security::ca_rotation::Progress;
 use stor_catalogue::row;
 use stor_catalogue::snapshot::Snapshot;
-use crate::observed::Observations;
-use crate::reconcile::drain_and_rebuild::Step;
-use crate::security::ca_rotation::Progress;
 
 /// Fill levels, in percent, from which a pool is reported; from the last on, nothing new is placed there.
 const FULL: [u128; 3] = [80, 90, 95];

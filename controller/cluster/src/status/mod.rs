@@ -1,11 +1,11 @@
 //! The API's objects, made from the catalogue's rows and what satellites report. Pure: rows and
 //! observations in, objects out.
 
-mod recovery;
 mod evacuation;
 mod fsck;
 mod health;
 mod node;
+mod recovery;
 mod scrubs;
 mod snapshot;
 mod summary;

@@ -9,9 +9,9 @@ use stor_api::objects::{
 };
 use stor_proto::satellite as proto;
 
-use stor_catalogue::{command, row};
 use crate::observed::Observations;
 use crate::placement::promise_limit;
+use stor_catalogue::{command, row};
 
 /// A node.
 pub fn node(row: &row::Node, seen: &Observations) -> Node {

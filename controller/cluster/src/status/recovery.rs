@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use stor_api::objects::{Check, Severity};
 
 use super::health::{Facts, check};
-use crate::recovery::stale_catalogue::{self, Findings, Standing};
+use crate::recovery::{self, Findings, Standing};
 use stor_catalogue::row::VolumePhase;
 
 /// Volumes named one by one; the rest of a long list is counted.
@@ -28,7 +28,7 @@ pub(super) fn checks(facts: &Facts<'_>) -> Vec<Check> {
     let mut checks = Vec::new();
     for row in facts.rows.iter().filter(|row| row.phase != VolumePhase::Deleting) {
         let found = if row.doubt {
-            match stale_catalogue::standing(row, &findings) {
+            match recovery::standing(row, &findings) {
                 // About to be unlocked.
                 Standing::Right => continue,
                 Standing::Gone => Some((
@@ -48,7 +48,7 @@ pub(super) fn checks(facts: &Facts<'_>) -> Vec<Check> {
                 )),
             }
         } else {
-            stale_catalogue::in_short(row, facts.seen).map(|why| ("CATALOGUE_BEHIND", why, adopt(&row.name)))
+            recovery::in_short(row, facts.seen).map(|why| ("CATALOGUE_BEHIND", why, adopt(&row.name)))
         };
         if let Some((code, why, remedy)) = found {
             let message = format!("volume {} is locked: {why}", row.name);

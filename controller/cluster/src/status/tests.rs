@@ -16,10 +16,10 @@ use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, Vie
 use stor_replication::volume_row::{EjectReason, Member, MemberState, VolumeRow};
 use uuid::Uuid;
 
-use stor_catalogue::command::{Limits, NodeKind, PoolKind, PoolWish, Purpose, VolumeWish};
-use stor_catalogue::row;
 use crate::observed::{Heard, LOST_AFTER, OFFLINE_AFTER, Observations};
 use crate::status;
+use stor_catalogue::command::{NodeKind, PoolKind, PoolWish, Purpose};
+use stor_catalogue::row;
 
 mod differences;
 mod health;
@@ -46,7 +46,17 @@ fn volume() -> row::Volume {
         replaces: None,
     };
     row::Volume {
-        row: VolumeRow {
+        created: "2026-01-01T00:00:00.000Z".into(),
+        places: BTreeMap::from([(ReplicaId(0), place.clone()), (ReplicaId(1), place)]),
+        attachment: Some(row::Attachment {
+            transport: "socket".into(),
+            read_only: false,
+            purpose: Purpose::User,
+            detaching: false,
+            shared: false,
+            number: 0,
+        }),
+        ..crate::tests::volume_of(VolumeRow {
             volume: id(),
             size: 1 << 20,
             revision: 9,
@@ -60,33 +70,7 @@ fn volume() -> row::Volume {
             lineage: Lineage(Uuid::from_u128(2)),
             min_in_sync: 1,
             replicas: BTreeMap::from([(ReplicaId(0), member("s1")), (ReplicaId(1), member("s2"))]),
-        },
-        name: "db1".into(),
-        phase: row::VolumePhase::Available,
-        wish: VolumeWish {
-            size: 1 << 20,
-            ..VolumeWish::default()
-        },
-        created: "2026-01-01T00:00:00.000Z".into(),
-        places: BTreeMap::from([(ReplicaId(0), place.clone()), (ReplicaId(1), place)]),
-        attachment: Some(row::Attachment {
-            transport: "socket".into(),
-            read_only: false,
-            purpose: Purpose::User,
-            detaching: false,
-            shared: false,
-            number: 0,
-        }),
-        guests: BTreeMap::new(),
-        cut_off: BTreeMap::new(),
-        doubt: false,
-        grow_to: None,
-        scrub: None,
-        blank: false,
-        retired: false,
-        goes_back: false,
-        properties: BTreeMap::new(),
-        limits: Limits::default(),
+        })
     }
 }
 

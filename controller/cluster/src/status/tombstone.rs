@@ -3,8 +3,8 @@
 use stor_api::objects::{Tombstone, TombstoneState};
 
 use super::volume::failure;
-use stor_catalogue::row;
 use crate::observed::Observations;
+use stor_catalogue::row;
 
 /// A replica of a deleted volume that its node has not removed yet.
 pub fn tombstone(row: &row::Tombstone, seen: &Observations) -> Tombstone {

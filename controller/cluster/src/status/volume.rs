@@ -8,10 +8,10 @@ use stor_proto::satellite::{EngineState, EngineStatus, ReplicaState as Reported,
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::MemberState;
 
-use crate::recovery::stale_catalogue;
+use crate::observed::{LOST_AFTER, Observations};
+use crate::recovery;
 use stor_catalogue::command::Purpose;
 use stor_catalogue::{row, scrub as row_scrub};
-use crate::observed::{LOST_AFTER, Observations};
 
 /// A volume with all that belongs to it.
 pub fn volume(row: &row::Volume, seen: &Observations) -> Volume {
@@ -257,7 +257,7 @@ pub fn volume_health(row: &row::Volume, replicas: &[Replica], seen: &Observation
         }
         row::VolumePhase::Available => {}
     }
-    let behind = stale_catalogue::in_short(row, seen);
+    let behind = recovery::in_short(row, seen);
     if let Some(reason) = behind.clone().filter(|_| row.doubt) {
         return (VolumeState::CatalogueBehind, reason);
     }

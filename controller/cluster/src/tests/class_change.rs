@@ -1,7 +1,7 @@
 //! A volume follows another class: its row, and what becomes of its replicas.
 
 use super::*;
-use stor_cluster::placement::{self, Report, Step, class_change};
+use crate::placement::{self, Report, Step, follow};
 
 fn class(replicas: u8, tag: &str) -> ClassWish {
     ClassWish {

@@ -1,32 +1,23 @@
-//! Who makes a request, and whether he may.
+//! Authorization: whether a caller may run an operation.
 //!
-//! ```text
-//! any controller   socket or token ──► Caller      (its own catalogue; a token it does not know: the leader's)
-//!                                        │ with the request
-//! the leader       the token as it is now ──► role, against what the operation needs
-//! ```
-//!
-//! What a token says of itself is looked up by [`super::token_cache`].
+//! The leader looks up the caller's token for every request, so a deleted token stops working at once. An
+//! authorized request gets a [`Context`] with its principal; a handler cannot run without one.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use serde::{Deserialize, Serialize};
-use stor_pki::AccessToken;
-use stor_raft::{Header, HttpRequest};
+use stor_catalogue::api_token::{self, Role};
+use stor_catalogue::audit::By;
+use stor_cluster::cluster::{Cluster, Context, now};
+use utoipa::openapi::path::{Operation, PathItem};
 
-use crate::server::leader_proxy::Front;
-use crate::problem::Failure;
-use stor_catalogue::api_token::{self, By, Role};
-use stor_cluster::cluster::{Cluster, now, on_behalf};
+use super::authenticate::{Caller, Who, nobody, not_good};
+use crate::problem::{Failure, shortened};
 
-/// Carries the caller from controller to controller. What a client sends under this name is dropped.
-const CALLER: &str = "x-stor-caller";
 /// For everybody: what load balancers and monitoring ask, and what says how to ask for more.
 pub(crate) const OPEN: [&str; 5] = [
     "controller_alive",
@@ -199,79 +190,6 @@ pub(crate) fn told(operation: &str) -> Option<Vec<&'static str>> {
     Some([Some(least), tenants].into_iter().flatten().collect())
 }
 
-/// The other end of a connection.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Peer {
-    /// The owner of this controller's files, or root, by its socket.
-    Local,
-    /// Another program, that nobody can listen to.
-    Remote(IpAddr),
-    /// One on another machine, that everybody on the network can listen to, where that is not wanted.
-    Plain,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-enum Who {
-    /// See [`Peer::Local`]; on this controller.
-    Local(String),
-    /// A controller for itself.
-    Controller(String),
-    /// The public part of a token whose secret was shown.
-    Token(String),
-}
-
-/// Who makes a request, and from where.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Caller {
-    who: Who,
-    origin: String,
-}
-
-impl Caller {
-    /// A controller that needs to know something itself.
-    pub(crate) fn controller(name: &str) -> Self {
-        Self {
-            who: Who::Controller(name.to_owned()),
-            origin: name.to_owned(),
-        }
-    }
-
-    /// For counting what each has.
-    pub(crate) fn party(&self) -> String {
-        match &self.who {
-            Who::Local(name) | Who::Controller(name) | Who::Token(name) => name.clone(),
-        }
-    }
-
-    /// For the leader.
-    pub(crate) fn header(&self) -> Header {
-        Header {
-            name: CALLER.to_owned(),
-            // Names and numbers always can be written.
-            value: serde_json::to_vec(self).unwrap_or_default(),
-        }
-    }
-
-    /// Who made a request that was taken by a controller.
-    pub(crate) fn of(request: &HttpRequest) -> Option<Self> {
-        let header = request.headers.iter().find(|header| header.name == CALLER)?;
-        serde_json::from_slice(&header.value).ok()
-    }
-
-    fn of_headers(headers: &HeaderMap) -> Option<Self> {
-        serde_json::from_slice(headers.get(CALLER)?.as_bytes()).ok()
-    }
-}
-
-/// The public part of the token with which a request was made.
-pub(crate) fn token_of(headers: &HeaderMap) -> Option<String> {
-    match Caller::of_headers(headers)?.who {
-        Who::Token(id) => Some(id),
-        Who::Local(_) | Who::Controller(_) => None,
-    }
-}
-
 /// Whether a caller may do what needs that, by what this controller knows.
 pub(crate) async fn admit(
     cluster: &Cluster,
@@ -322,89 +240,16 @@ pub(crate) async fn admit(
     )))
 }
 
-fn refused(title: &str) -> Failure {
-    Failure::new(StatusCode::UNAUTHORIZED, "unauthorized", title)
-}
-
-fn nobody() -> Failure {
-    refused("the API wants to know who asks, and no token was shown").remedy(
-        "give the file with a token in --token-file or STOR_TOKEN_FILE; on a controller's machine root needs none: \
-         --url unix:DIR/api.sock; `storctl token create NAME --role ROLE` makes one",
-    )
-}
-
-/// The token is worth nothing.
-pub(crate) fn wrong() -> Response {
-    asking(not_good())
-}
-
-fn not_good() -> Failure {
-    refused("the token is not known, or not good any more").remedy(
-        "an administrator sees those there are with `storctl token list`, and makes one with `storctl token create`",
-    )
-}
-
-fn only_tls() -> Failure {
-    Failure::new(
-        StatusCode::FORBIDDEN,
-        "tls-only",
-        "from another machine the API is asked over TLS only",
-    )
-    .remedy("write https:// instead of http://; on a network of its own, `--api-plain` lets controllers take both")
-}
-
-/// Finds out who makes a request, before anything of it is read but its head.
-pub(crate) async fn identify(State(front): State<Arc<Front>>, mut request: Request, next: Next) -> Response {
-    let peer = request.extensions().get::<Peer>().copied();
-    let response = if is_open(request.uri().path()) {
-        next.run(request).await
-    } else {
-        match caller(&front, peer, request.headers()).await {
-            Ok(caller) => {
-                request.extensions_mut().insert(caller);
-                next.run(request).await
-            }
-            Err(response) => response,
-        }
-    };
-    front.answers.count(response.status());
-    response
-}
-
-fn is_open(path: &str) -> bool {
-    matches!(
-        path,
-        "/healthz" | "/readyz" | "/metrics" | "/ca.pem" | "/api/v1/openapi.json"
-    )
-}
-
-async fn caller(front: &Front, peer: Option<Peer>, headers: &HeaderMap) -> Result<Caller, Response> {
-    let (local, origin) = match peer {
-        Some(Peer::Local) => (true, "its socket".to_owned()),
-        Some(Peer::Remote(address)) => (false, address.to_string()),
-        Some(Peer::Plain) => return Err(only_tls().into_response()),
-        None => (false, "unknown".to_owned()),
-    };
-    let me = &front.cluster.raft.me().name;
-    let who = match headers.get(header::AUTHORIZATION) {
-        None if local => Who::Local(me.clone()),
-        None => return Err(asking(nobody())),
-        Some(shown) => {
-            let token = shown.to_str().ok().and_then(|text| text.strip_prefix("Bearer "));
-            let token = token.and_then(|text| text.parse::<AccessToken>().ok());
-            let token = token.ok_or_else(wrong)?;
-            Who::Token(front.door.recognise(front, &token).await?)
-        }
-    };
-    Ok(Caller { who, origin })
-}
-
-/// 401 has to say by which means one proves who one is (RFC 9110, 11.6.1).
-fn asking(failure: Failure) -> Response {
-    let mut response = failure.into_response();
-    let bearer = HeaderValue::from_static("Bearer");
-    response.headers_mut().insert(header::WWW_AUTHENTICATE, bearer);
-    response
+/// What can be done at a path.
+pub(crate) fn operations(path: &PathItem) -> impl Iterator<Item = (Method, &Operation)> {
+    let all = [
+        (Method::GET, &path.get),
+        (Method::POST, &path.post),
+        (Method::PATCH, &path.patch),
+        (Method::DELETE, &path.delete),
+    ];
+    all.into_iter()
+        .filter_map(|(method, operation)| Some((method, operation.as_ref()?)))
 }
 
 /// The leader's side: the cluster, and what is needed for each method and path.
@@ -418,7 +263,7 @@ impl Gate {
     pub(crate) fn new(cluster: Arc<Cluster>, document: &utoipa::openapi::OpenApi) -> Self {
         let mut needs = BTreeMap::new();
         for (path, item) in &document.paths.paths {
-            for (method, operation) in crate::operations(item) {
+            for (method, operation) in operations(item) {
                 let name = operation.operation_id.as_deref().unwrap_or_default();
                 needs.insert((method.to_string(), path.clone()), Need::of(name));
             }
@@ -445,7 +290,7 @@ impl Gate {
 pub(crate) async fn check(
     State(gate): State<Gate>,
     matched: MatchedPath,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let caller = Caller::of_headers(request.headers());
@@ -458,14 +303,16 @@ pub(crate) async fn check(
         who: admitted.name,
         tenant: admitted.tenant,
         origin: caller.map_or_else(String::new, |caller| caller.origin),
-        request: format!("{} {}", request.method(), crate::shortened(request.uri().path())),
+        request: format!("{} {}", request.method(), shortened(request.uri().path())),
     };
-    on_behalf(by, next.run(request)).await
+    request.extensions_mut().insert(Context::new(gate.cluster, by));
+    next.run(request).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::auth::authenticate::is_open;
 
     #[test]
     fn every_operation_has_its_role_and_no_other_is_named() {
@@ -474,7 +321,7 @@ mod tests {
             .paths
             .paths
             .values()
-            .flat_map(crate::operations)
+            .flat_map(operations)
             .filter_map(|(_, operation)| operation.operation_id.as_deref())
             .collect();
         let needs = NEEDS.iter().flat_map(|(_, names)| names.iter());
@@ -492,7 +339,7 @@ mod tests {
     fn what_is_open_is_known_by_its_path() {
         let document = crate::openapi();
         for (path, item) in &document.paths.paths {
-            for (_, operation) in crate::operations(item) {
+            for (_, operation) in operations(item) {
                 let name = operation.operation_id.as_deref().unwrap_or_default();
                 assert_eq!(is_open(path), OPEN.contains(&name), "{path}");
             }

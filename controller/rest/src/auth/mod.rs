@@ -1,4 +1,7 @@
-//! TODO
+//! Authentication and authorization of API requests.
 
-pub(super) mod token_cache;
-pub(super) mod authorize;
+pub(crate) mod authenticate;
+pub(crate) mod authorize;
+#[cfg(test)]
+mod compatibility_tests;
+pub(crate) mod token_cache;

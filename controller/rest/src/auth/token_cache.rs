@@ -7,14 +7,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use axum::response::{IntoResponse, Response};
 use stor_pki::AccessToken;
 use tokio::time::Instant;
 
-use super::authorize::wrong;
-use crate::server::leader_proxy::Front;
-use crate::problem::Failure;
 use stor_catalogue::api_token;
+use stor_cluster::cluster::Cluster;
 
 /// Between two looks of a kind.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -28,6 +25,15 @@ pub(crate) struct Door {
     known: Mutex<Arc<HashMap<String, String>>>,
     here: Shared,
     leader: Shared,
+}
+
+/// Why a token was not accepted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Unverified {
+    /// The cluster has no such token.
+    Wrong,
+    /// This controller does not know it and cannot ask the leader.
+    NoLeader,
 }
 
 /// Something that is done for all who wait for it.
@@ -58,9 +64,9 @@ impl Door {
     }
 
     /// Takes the tokens this controller has.
-    async fn look(&self, front: &Front) -> bool {
+    async fn look(&self, cluster: &Cluster) -> bool {
         let looked = async {
-            let mut look = front.cluster.look_local().await?;
+            let mut look = cluster.look_local().await?;
             api_token::tokens(look.rows(), "", u64::MAX)
                 .await
                 .map_err(Into::into)
@@ -72,28 +78,33 @@ impl Door {
         true
     }
 
-    /// The public part of a token whose secret is the right one.
-    pub(crate) async fn recognise(&self, front: &Front, token: &AccessToken) -> Result<String, Response> {
+    /// The public part of a token whose secret is the right one. `catch_up` is awaited if the token may be
+    /// newer than this controller's catalogue, and tells whether the leader was reached.
+    pub(crate) async fn recognise(
+        &self,
+        cluster: &Cluster,
+        token: &AccessToken,
+        catch_up: impl Future<Output = bool>,
+    ) -> Result<String, Unverified> {
         let (id, hash) = (token.id.to_string(), token.secret.hash());
         if self.knows(&id, &hash) {
             return Ok(id);
         }
         let since = Instant::now();
-        self.here.after(since, self.look(front)).await;
+        self.here.after(since, self.look(cluster)).await;
         if self.knows(&id, &hash) {
             return Ok(id);
         }
-        let heard = async { front.catch_up().await.is_ok() && self.look(front).await };
+        let heard = async { catch_up.await && self.look(cluster).await };
         let heard = self.leader.after(since, heard).await;
         if self.knows(&id, &hash) {
             return Ok(id);
         }
         if !heard {
-            let why = front.no_quorum().await.unwrap_or_else(Failure::no_leader);
-            return Err(why.into_response());
+            return Err(Unverified::NoLeader);
         }
         tokio::time::sleep(PENANCE).await;
-        Err(wrong())
+        Err(Unverified::Wrong)
     }
 }
 

@@ -1,24 +1,23 @@
 //! Attachments: which node uses a volume, and how.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::{Attachment, AttachmentSpec, Page};
 use stor_api::problem::Problem;
 use stor_replication::volume_row::Refusal;
 
-use crate::response::{Answer, created, cut, done, object, plan};
 use crate::extract::{At, Body, List, Manner, Nothing, Params};
 use crate::problem::Failure;
-use super::volumes::need;
-use stor_cluster::recovery::stale_catalogue;
+use crate::response::{Answer, created, cut, done, object, plan};
 use stor_catalogue::command::{Attach, GuestChange, Purpose};
 use stor_catalogue::load::{self, Which};
 use stor_catalogue::row::{Node, Volume, VolumePhase};
 use stor_catalogue::{Action, Outcome, Refused};
-use stor_cluster::cluster::{Cluster, Look, may_see};
+use stor_cluster::cluster::{Context, Look};
+use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::recovery;
 use stor_cluster::status;
 
 /// Ways to serve a device, best first.
@@ -29,7 +28,7 @@ const ATTEMPTS: u32 = 8;
 /// An attach right after a create waits this long for the volume's replicas.
 const READY_WITHIN: Duration = Duration::from_secs(5);
 
-pub(crate) fn check_transport(transport: &str) -> Result<(), Failure> {
+pub(super) fn check_transport(transport: &str) -> Result<(), Failure> {
     if TRANSPORTS.contains(&transport) {
         return Ok(());
     }
@@ -43,15 +42,15 @@ pub(crate) fn check_transport(transport: &str) -> Result<(), Failure> {
 /// Attachments of all volumes, or of one volume or node.
 #[utoipa::path(get, path = "/api/v1/attachments", operation_id = "attachments_list", tag = "attachments", params(List),
     responses((status = 200, body = Page<Attachment>), (status = "default", body = Problem)))]
-pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let mut look = ctx.look().await?;
     let rows = match &list.volume {
-        Some(volume) => vec![need(&mut look, volume).await?],
+        Some(volume) => vec![need_volume(&mut look, volume).await?],
         None => load::volumes_which(look.rows(), Which::Attached).await?,
     };
     let mut attachments: Vec<Attachment> = rows
         .iter()
-        .filter(|row| may_see(row.wish.tenant.as_ref()))
+        .filter(|row| look.may_see(row.wish.tenant.as_ref()))
         .flat_map(|row| status::user_attachments(row, &look.seen))
         .collect();
     attachments.retain(|attachment| list.node.as_ref().is_none_or(|node| *node == attachment.node));
@@ -66,13 +65,13 @@ fn key(attachment: &Attachment) -> String {
 #[utoipa::path(get, path = "/api/v1/volumes/{volume}/attachments", operation_id = "attachments_list_of", tag = "attachments",
     params(("volume" = String, Path), List),
     responses((status = 200, body = Page<Attachment>), (status = "default", body = Problem)))]
-pub(crate) async fn list_of(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn list_of(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(list): Params<List>,
 ) -> Answer {
-    let mut look = cluster.look().await?;
-    let row = need(&mut look, &name).await?;
+    let mut look = ctx.look().await?;
+    let row = need_volume(&mut look, &name).await?;
     let mut attachments = status::user_attachments(&row, &look.seen);
     // Pages go by name; elsewhere the serving one comes first.
     attachments.sort_by_key(key);
@@ -83,13 +82,13 @@ pub(crate) async fn list_of(
 #[utoipa::path(get, path = "/api/v1/volumes/{volume}/attachments/{node}", operation_id = "attachments_get", tag = "attachments",
     params(("volume" = String, Path), ("node" = String, Path)),
     responses((status = 200, body = Attachment), (status = "default", body = Problem)))]
-pub(crate) async fn get(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn get(
+    Extension(ctx): Extension<Context>,
     At((name, node)): At<(String, String)>,
     _: Params<Nothing>,
 ) -> Answer {
-    let mut look = cluster.look().await?;
-    let row = need(&mut look, &name).await?;
+    let mut look = ctx.look().await?;
+    let row = need_volume(&mut look, &name).await?;
     show_attachment(&row, &look, &node, StatusCode::OK)
 }
 
@@ -111,8 +110,8 @@ fn not_attached(volume: &str, node: &str) -> Failure {
     responses((status = 201, body = Attachment, description = "Look at its state until it is attached or failed"),
         (status = 200, body = Attachment, description = "The node has it already"),
         (status = "default", body = Problem)))]
-pub(crate) async fn create(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     Body(spec): Body<AttachmentSpec>,
@@ -120,18 +119,18 @@ pub(crate) async fn create(
     if let Some(transport) = &spec.transport {
         check_transport(transport)?;
     }
-    wait_ready(&cluster, &name).await?;
-    let mut reports = cluster.observed.changes();
+    wait_ready(&ctx, &name).await?;
+    let mut reports = ctx.cluster().observed.changes();
     let mut attempts = 0;
     while attempts < ATTEMPTS {
-        let mut look = cluster.look().await?;
-        let row = need(&mut look, &name).await?;
+        let mut look = ctx.look().await?;
+        let row = need_volume(&mut look, &name).await?;
         let attach = match draft(&mut look, &row, &spec, manner).await {
             Ok(attach) => attach,
             Err(failure) => {
                 // A read transaction must not stay open meanwhile.
                 let seen = look.end();
-                if failure.code() == NODE_OFFLINE && cluster.may_still_come(&seen, &mut reports).await {
+                if failure.code() == NODE_OFFLINE && ctx.cluster().may_still_come(&seen, &mut reports).await {
                     continue;
                 }
                 return Err(failure);
@@ -141,10 +140,10 @@ pub(crate) async fn create(
             return dry_run(&mut look, &row, attach).await;
         }
         drop(look);
-        match cluster.propose(Action::Attach(attach)).await? {
+        match ctx.propose(Action::Attach(attach)).await? {
             Ok(outcome) => {
-                let mut look = cluster.look().await?;
-                let row = need(&mut look, &name).await?;
+                let mut look = ctx.look().await?;
+                let row = need_volume(&mut look, &name).await?;
                 return show_attachment(&row, &look, &spec.node, created(&outcome));
             }
             // Its view moved since it was looked at: an engine came, went, or changed its members.
@@ -162,13 +161,13 @@ pub(crate) async fn create(
 }
 
 /// Waits a little for a volume that is being made, so that creating and attaching needs no polling between.
-async fn wait_ready(cluster: &Cluster, name: &str) -> Result<(), Failure> {
-    let mut applied = cluster.raft.applied();
+async fn wait_ready(ctx: &Context, name: &str) -> Result<(), Failure> {
+    let mut applied = ctx.cluster().raft.applied();
     let deadline = tokio::time::Instant::now() + READY_WITHIN;
     loop {
         applied.borrow_and_update();
-        let mut look = cluster.look().await?;
-        let row = need(&mut look, name).await?;
+        let mut look = ctx.look().await?;
+        let row = need_volume(&mut look, name).await?;
         // One in doubt is not made any more.
         if row.phase != VolumePhase::Creating || row.doubt {
             return Ok(());
@@ -194,12 +193,12 @@ async fn draft(
     spec: &AttachmentSpec,
     manner: Manner,
 ) -> Result<Attach, Failure> {
-    if let Some(why) = stale_catalogue::in_short(row, &look.seen) {
+    if let Some(why) = recovery::in_short(row, &look.seen) {
         return Err(Failure::behind(&row.name, &format!("It is known of it: {why}.")));
     }
     let node = load::node(look.rows(), &spec.node)
         .await?
-        .filter(|node| may_see(node.tenant.as_ref()))
+        .filter(|node| look.may_see(node.tenant.as_ref()))
         .ok_or_else(|| Failure::not_found(format!("node {}", spec.node)))?;
     let beside = row.attachment.as_ref().is_some_and(|is| is.shared && spec.shared)
         && row.row.owner.as_ref() != Some(&spec.node);
@@ -313,14 +312,14 @@ async fn dry_run(look: &mut Look, row: &Volume, attach: Attach) -> Answer {
     params(("volume" = String, Path), ("node" = String, Path), Manner),
     responses((status = 202, body = Attachment, description = "Gone once the volume does not list it any more"),
         (status = 204, description = "Gone"), (status = "default", body = Problem)))]
-pub(crate) async fn delete(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
     At((name, node)): At<(String, String)>,
     Params(manner): Params<Manner>,
 ) -> Answer {
     for _ in 0..ATTEMPTS {
-        let mut look = cluster.look().await?;
-        let row = need(&mut look, &name).await?;
+        let mut look = ctx.look().await?;
+        let row = need_volume(&mut look, &name).await?;
         show_attachment(&row, &look, &node, StatusCode::OK)?;
         if row.cut_off.contains_key(&node) {
             // There is nothing left to ask for.
@@ -357,10 +356,10 @@ pub(crate) async fn delete(
             ));
         }
         drop(look);
-        match cluster.propose(detach(manner.force)).await? {
+        match ctx.propose(detach(manner.force)).await? {
             Ok(_) => {
                 let unread = |trouble| Failure::from(trouble).after_change();
-                let mut look = cluster.look().await.map_err(unread)?;
+                let mut look = ctx.look().await.map_err(unread)?;
                 let Some(row) = load::volume_named(look.rows(), &name).await? else {
                     return Ok(done());
                 };

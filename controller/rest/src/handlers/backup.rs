@@ -17,10 +17,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use uuid::Uuid;
 
-use crate::auth::authorize::{self, Caller, Need};
+use crate::auth::authenticate::Caller;
+use crate::auth::authorize::{self, Need};
 use crate::extract::{Params, flag};
-use crate::server::leader_proxy::Front;
 use crate::problem::Failure;
+use crate::server::leader_proxy::Front;
 use stor_catalogue::api_token::Role;
 use stor_catalogue::{Catalogue, load};
 use stor_cluster::cluster::now;

@@ -1,21 +1,19 @@
 //! The authority that certificates are of, and how another one takes its place.
 
-use std::sync::Arc;
-
+use axum::Extension;
 use axum::Json;
-use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::IntoResponse;
 use stor_api::objects::{Authority, AuthorityBehind, TokenRenewed};
 use stor_api::problem::Problem;
 
-use crate::auth::authorize;
-use crate::response::{Answer, change, done, plan};
+use crate::auth::authenticate;
 use crate::extract::{Manner, Nothing, Params};
 use crate::problem::Failure;
+use crate::response::{Answer, change, done, plan};
 use stor_catalogue::Action;
 use stor_catalogue::ca::authorities;
-use stor_cluster::cluster::{Cluster, Trouble};
+use stor_cluster::cluster::{Context, Trouble};
 use stor_cluster::security::ca_rotation::{self, BeginError, FollowError, Progress};
 
 fn shown(progress: Progress) -> Authority {
@@ -54,18 +52,18 @@ impl From<BeginError> for Failure {
 /// The authority that certificates are of; while it takes the place of another one, who does not have a new one yet.
 #[utoipa::path(get, path = "/api/v1/authority", operation_id = "authority_get", tag = "cluster",
     responses((status = 200, body = Authority), (status = "default", body = Problem)))]
-pub(crate) async fn get(State(cluster): State<Arc<Cluster>>, _: Params<Nothing>) -> Answer {
-    let mut look = cluster.look().await?;
-    let progress = ca_rotation::progress(&cluster, &mut look).await?;
+pub(super) async fn get(Extension(ctx): Extension<Context>, _: Params<Nothing>) -> Answer {
+    let mut look = ctx.look().await?;
+    let progress = ca_rotation::progress(ctx.cluster(), &mut look).await?;
     Ok(Json(shown(progress)).into_response())
 }
 
 /// Have another authority issue all certificates from now on; the one before is believed until it is dropped.
 #[utoipa::path(post, path = "/api/v1/authority/succeed", operation_id = "authority_succeed", tag = "cluster", params(Manner),
     responses((status = 204), (status = "default", body = Problem)))]
-pub(crate) async fn succeed(State(cluster): State<Arc<Cluster>>, Params(manner): Params<Manner>) -> Answer {
-    let mut look = cluster.look().await?;
-    let progress = ca_rotation::progress(&cluster, &mut look).await?;
+pub(super) async fn succeed(Extension(ctx): Extension<Context>, Params(manner): Params<Manner>) -> Answer {
+    let mut look = ctx.look().await?;
+    let progress = ca_rotation::progress(ctx.cluster(), &mut look).await?;
     drop(look);
     if progress.former.is_some() {
         // Asked again.
@@ -76,7 +74,7 @@ pub(crate) async fn succeed(State(cluster): State<Arc<Cluster>>, Params(manner):
         });
     }
     if !manner.dry_run {
-        ca_rotation::begin(&cluster).await?;
+        ca_rotation::begin(&ctx).await?;
         return Ok(done());
     }
     let steps = [
@@ -108,12 +106,12 @@ fn lost(progress: &Progress) -> Vec<String> {
 /// Believe only the authority that issues certificates now.
 #[utoipa::path(post, path = "/api/v1/authority/drop-former", operation_id = "authority_drop_former", tag = "cluster",
     params(Manner), responses((status = 204), (status = "default", body = Problem)))]
-pub(crate) async fn drop_former(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn drop_former(
+    Extension(ctx): Extension<Context>,
     Params(manner): Params<Manner>,
 ) -> Answer {
-    let mut look = cluster.look().await?;
-    let progress = ca_rotation::progress(&cluster, &mut look).await?;
+    let mut look = ctx.look().await?;
+    let progress = ca_rotation::progress(ctx.cluster(), &mut look).await?;
     let known = authorities(look.rows()).await.map_err(Trouble::from)?;
     drop(look);
     let lost = lost(&progress);
@@ -134,30 +132,30 @@ pub(crate) async fn drop_former(
     let action = Action::DropAuthority {
         stays: stays.unwrap_or_default(),
     };
-    change(&cluster, manner, action, step, |_| async { Ok(done()) }).await
+    change(&ctx, manner, action, step, |_| async { Ok(done()) }).await
 }
 
 /// Know the cluster by its present authority from now on: for whoever shows the token, which stays the same but for the
 /// fingerprint at its end.
 #[utoipa::path(post, path = "/api/v1/own-token/renew", operation_id = "tokens_renew", tag = "tokens", params(Manner),
     responses((status = 200, body = TokenRenewed), (status = "default", body = Problem)))]
-pub(crate) async fn renew_token(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn renew_token(
+    Extension(ctx): Extension<Context>,
     headers: HeaderMap,
     Params(manner): Params<Manner>,
 ) -> Answer {
-    let Some(id) = authorize::token_of(&headers) else {
+    let Some(id) = authenticate::token_of(&headers) else {
         return Err(Failure::invalid("no token was shown that could be renewed"));
     };
-    let mut look = cluster.look().await?;
-    let fingerprint = ca_rotation::present(&cluster, &mut look).await?.to_string();
+    let mut look = ctx.look().await?;
+    let fingerprint = ca_rotation::present(ctx.cluster(), &mut look).await?.to_string();
     drop(look);
     let action = Action::RenewApiToken {
         id,
         authority: fingerprint.clone(),
     };
     let step = "note that the token names the cluster's present authority".to_owned();
-    change(&cluster, manner, action, step, |_| async {
+    change(&ctx, manner, action, step, |_| async {
         Ok(Json(TokenRenewed { fingerprint }).into_response())
     })
     .await

@@ -1,29 +1,27 @@
 //! Classes.
 
-use std::sync::Arc;
-
-use axum::extract::State;
+use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Class, ClassSpec, Page};
 use stor_api::problem::Problem;
 
-use crate::response::{Answer, change, created, done, object, page};
 use super::attachments::check_transport;
 use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
 use crate::problem::Failure;
-use super::volumes::check_replicas;
+use crate::response::{Answer, change, created, done, object, page};
 use stor_catalogue::command::ClassWish;
 use stor_catalogue::{Action, load};
-use stor_cluster::cluster::Cluster;
+use stor_cluster::cluster::Context;
+use stor_cluster::operations::volume_create::check_replicas;
 use stor_cluster::placement::DEFAULT_REPLICAS;
 use stor_cluster::status;
 
 /// Classes, by name.
 #[utoipa::path(get, path = "/api/v1/classes", operation_id = "classes_list", tag = "classes", params(List),
     responses((status = 200, body = Page<Class>), (status = "default", body = Problem)))]
-pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let mut look = ctx.look().await?;
     let rows = load::classes_page(look.rows(), &list.after, list.limit() + 1).await?;
     Ok(page(
         rows.iter().map(status::class).collect(),
@@ -35,16 +33,16 @@ pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Para
 /// One class.
 #[utoipa::path(get, path = "/api/v1/classes/{class}", operation_id = "classes_get", tag = "classes", params(("class" = String, Path)),
     responses((status = 200, body = Class), (status = "default", body = Problem)))]
-pub(crate) async fn get(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn get(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     _: Params<Nothing>,
 ) -> Answer {
-    show_class(&cluster, &name, StatusCode::OK).await
+    show_class(&ctx, &name, StatusCode::OK).await
 }
 
-async fn show_class(cluster: &Cluster, name: &str, status: StatusCode) -> Answer {
-    let mut look = cluster.look().await?;
+async fn show_class(ctx: &Context, name: &str, status: StatusCode) -> Answer {
+    let mut look = ctx.look().await?;
     let row = load::class(look.rows(), name)
         .await?
         .ok_or_else(|| Failure::not_found(format!("class {name}")))?;
@@ -55,8 +53,8 @@ async fn show_class(cluster: &Cluster, name: &str, status: StatusCode) -> Answer
 #[utoipa::path(post, path = "/api/v1/classes", operation_id = "classes_create", tag = "classes", params(Manner), request_body = ClassSpec,
     responses((status = 201, body = Class), (status = 200, body = Class, description = "It was there already"),
         (status = "default", body = Problem)))]
-pub(crate) async fn create(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
     Params(manner): Params<Manner>,
     Body(spec): Body<ClassSpec>,
 ) -> Answer {
@@ -89,8 +87,8 @@ pub(crate) async fn create(
         scrub_days: spec.scrub_days,
     };
     let step = format!("make class {}", spec.name);
-    change(&cluster, manner, Action::CreateClass(wish), step, |outcome| {
-        show_class(&cluster, &spec.name, created(&outcome))
+    change(&ctx, manner, Action::CreateClass(wish), step, |outcome| {
+        show_class(&ctx, &spec.name, created(&outcome))
     })
     .await
 }
@@ -98,15 +96,15 @@ pub(crate) async fn create(
 /// Take a class away; volumes made from it stay as they are.
 #[utoipa::path(delete, path = "/api/v1/classes/{class}", operation_id = "classes_delete", tag = "classes", params(("class" = String, Path), Manner),
     responses((status = 204), (status = "default", body = Problem)))]
-pub(crate) async fn delete(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
 ) -> Answer {
     let step = format!("take class {name} away");
     change(
-        &cluster,
+        &ctx,
         manner,
         Action::DeleteClass { name, expect },
         step,

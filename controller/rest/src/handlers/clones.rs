@@ -1,26 +1,23 @@
 //! Volumes made of what another volume holds.
 
-use std::sync::Arc;
-
-use axum::extract::State;
+use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{RestoreSpec, Snapshot};
 use stor_api::problem::Problem;
+use stor_cluster::operations::lookup::{class_of, need_volume};
+use stor_cluster::operations::restore::wish_of;
 use stor_replication::ids::{Lineage, SnapshotId, VolumeId};
 use uuid::Uuid;
 
-use crate::response::{Answer, change, done};
+use super::snapshots::show_one;
 use crate::extract::{At, Body, Manner, Params};
 use crate::problem::Failure;
-use super::snapshot_restore::{draft, wish_of};
-use super::snapshots::show_one;
-use super::volumes::{class_of, need};
-use stor_cluster::recovery::stale_catalogue;
+use crate::response::{Answer, change, done};
 use stor_catalogue::Action;
-use stor_catalogue::command::{CloneWish, NewSnapshot, Restore};
-use stor_catalogue::snapshot;
-use stor_cluster::cluster::{Cluster, Look, Trouble};
+use stor_catalogue::command::{CloneWish, NewSnapshot};
+use stor_cluster::cluster::Context;
+use stor_cluster::recovery;
 
 /// Make a volume of what another one holds at this moment. A snapshot is made for it, which goes when the volume is
 /// there; until then it says how far it is, and for a minute what went wrong.
@@ -28,16 +25,16 @@ use stor_cluster::cluster::{Cluster, Look, Trouble};
     params(("volume" = String, Path), Manner), request_body = RestoreSpec,
     responses((status = 202, body = Snapshot, description = "Done when the new volume is not in state creating any more"),
         (status = 204, description = "It was there already"), (status = "default", body = Problem)))]
-pub(crate) async fn create(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
     At(volume): At<String>,
     Params(manner): Params<Manner>,
     Body(spec): Body<RestoreSpec>,
 ) -> Answer {
     name::check(name::Kind::Volume, &spec.name).map_err(Failure::invalid)?;
-    let mut look = cluster.look().await?;
-    let row = need(&mut look, &volume).await?;
-    if let Some(why) = stale_catalogue::in_short(&row, &look.seen) {
+    let mut look = ctx.look().await?;
+    let row = need_volume(&mut look, &volume).await?;
+    if let Some(why) = recovery::in_short(&row, &look.seen) {
         return Err(Failure::behind(&row.name, &format!("It is known of it: {why}.")));
     }
     let wish = wish_of(&spec, row.row.size, None)?;
@@ -66,50 +63,10 @@ pub(crate) async fn create(
             together: wish.together,
         },
     };
-    change(&cluster, manner, action, step, async |_| {
+    change(&ctx, manner, action, step, async |_| {
         // It may be done with by now.
-        let shown = show_one(&cluster, &volume, &of_it, StatusCode::ACCEPTED).await;
+        let shown = show_one(&ctx, &volume, &of_it, StatusCode::ACCEPTED).await;
         Ok(shown.unwrap_or_else(|_| done()))
     })
     .await
-}
-
-/// Why a clone can't be drafted.
-#[derive(Debug)]
-pub(crate) enum NotDrafted {
-    /// Not now, here.
-    Trouble(Trouble),
-    /// It can't be made.
-    Refused(String),
-}
-
-impl From<Failure> for NotDrafted {
-    fn from(failure: Failure) -> Self {
-        if failure.is_ours() {
-            return Self::Trouble(Trouble::Undecided(failure.words()));
-        }
-        Self::Refused(failure.words())
-    }
-}
-
-/// The volume a snapshot was made for, as it would be made now. The same volume every time, wherever it is placed.
-pub(crate) async fn draft_clone(
-    look: &mut Look,
-    one: &snapshot::Snapshot,
-    wish: &CloneWish,
-) -> Result<Restore, NotDrafted> {
-    let spec = RestoreSpec {
-        name: wish.name.clone(),
-        size_bytes: wish.size,
-        class: wish.class.clone(),
-        replicas: wish.replicas,
-        pool: wish.pool.clone(),
-        tags: wish.tags.clone(),
-        spread: wish.spread.clone(),
-        together: wish.together.clone(),
-        min_in_sync: wish.min_in_sync,
-    };
-    let mut restore = draft(look, one, &spec).await?;
-    (restore.new.id, restore.new.lineage) = (wish.id, wish.lineage);
-    Ok(restore)
 }

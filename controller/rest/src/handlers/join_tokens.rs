@@ -1,9 +1,7 @@
 //! Tokens to join the cluster with.
 
-use std::sync::Arc;
-
+use axum::Extension;
 use axum::Json;
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use jiff::{SignedDuration, Timestamp};
@@ -12,12 +10,12 @@ use stor_api::objects::{JoinToken, JoinTokenSpec, MemberRole};
 use stor_api::problem::Problem;
 use stor_pki::TokenError;
 
-use crate::response::{Answer, change};
 use crate::extract::{Body, Manner, Params};
 use crate::problem::Failure;
+use crate::response::{Answer, change};
 use stor_catalogue::Action;
 use stor_catalogue::command::NewToken;
-use stor_cluster::cluster::Cluster;
+use stor_cluster::cluster::Context;
 
 /// How long a token is good: whoever installs a machine has the day for it.
 const GOOD_FOR: SignedDuration = SignedDuration::from_hours(24);
@@ -33,8 +31,8 @@ impl From<TokenError> for Failure {
     request_body = JoinTokenSpec,
     responses((status = 201, body = JoinToken, description = "The token is shown only now"),
         (status = "default", body = Problem)))]
-pub(crate) async fn create(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
     Params(manner): Params<Manner>,
     Body(spec): Body<JoinTokenSpec>,
 ) -> Answer {
@@ -43,7 +41,7 @@ pub(crate) async fn create(
         MemberRole::Controller => (name::Kind::Controller, "controller"),
     };
     name::check(kind, &spec.name).map_err(Failure::invalid)?;
-    let pin = cluster.papers.authority().pin();
+    let pin = ctx.cluster().papers.authority().pin();
     let token = stor_pki::JoinToken::generate(pin)?;
     let expires = format!("{:.3}", Timestamp::now() + GOOD_FOR);
     let action = Action::AddToken(NewToken {
@@ -56,7 +54,7 @@ pub(crate) async fn create(
         tenant: None,
     });
     let step = format!("make a token for {role} {}", spec.name);
-    change(&cluster, manner, action, step, |_| async {
+    change(&ctx, manner, action, step, |_| async {
         let made = JoinToken {
             role: spec.role,
             name: spec.name.clone(),

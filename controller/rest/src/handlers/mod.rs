@@ -1,28 +1,160 @@
-//! TODO
+//! One handler for each operation of the API, and the table of routes. Add a new operation to `documented`.
 
-pub(super) mod volumes;
-pub(super) mod tokens;
-pub(super) mod tenants;
-pub(super) mod snapshots;
-pub(super) mod scrubs;
-pub(super) mod rollback;
-pub(super) mod snapshot_restore;
-pub(super) mod replicas;
-pub(super) mod volume_class_change;
-pub(super) mod pools;
-pub(super) mod pool_backing;
-pub(super) mod orphans;
-pub(super) mod nodes;
-pub(super) mod probes;
-pub(super) mod join_tokens;
-pub(super) mod node_drain;
-pub(super) mod volume_delete;
-pub(super) mod controllers;
-pub(super) mod clones;
-pub(super) mod classes;
-pub(super) mod volume_update;
-pub(super) mod snapshot_diff;
-pub(super) mod recovery;
-pub(super) mod backup;
-pub(super) mod ca_rotation;
-pub(super) mod attachments;
+mod attachments;
+pub(crate) mod backup;
+mod ca_rotation;
+mod classes;
+mod clones;
+mod controllers;
+mod events;
+mod join_tokens;
+mod metrics;
+mod node_drain;
+mod nodes;
+mod orphans;
+mod pool_backing;
+mod pools;
+mod probes;
+mod recovery;
+mod replicas;
+mod rollback;
+mod scrubs;
+mod snapshot_diff;
+mod snapshot_restore;
+mod snapshots;
+mod status;
+mod tenants;
+mod tokens;
+mod volume_delete;
+mod volume_update;
+mod volumes;
+
+use std::sync::Arc;
+
+use stor_api::objects::Plan;
+use stor_api::problem::CONTENT_TYPE;
+use utoipa::OpenApi;
+use utoipa::openapi::RefOr;
+use utoipa::openapi::path::Operation;
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::auth::authorize;
+use crate::server::leader_proxy::Front;
+
+/// What proves who asks, as the document names it; with the role that is needed.
+const TOKEN: &str = "token";
+
+#[derive(OpenApi)]
+#[openapi(
+    components(schemas(Plan)),
+    info(
+        title = "Stor",
+        description = "Replicated block storage. Sizes are bytes, times RFC 3339 in UTC. Creates are idempotent by \
+        name, every request may be repeated. Failures are application/problem+json. `?watch=1` on any GET \
+        streams the answer whenever it changes (server-sent events)."
+    )
+)]
+struct Document;
+
+/// The handlers of everything that the leader answers, and their OpenAPI document.
+pub(crate) fn documented() -> OpenApiRouter {
+    OpenApiRouter::with_openapi(Document::openapi())
+        .routes(routes!(nodes::list, nodes::create))
+        .routes(routes!(nodes::get, nodes::set, nodes::delete))
+        .routes(routes!(nodes::disks))
+        .routes(routes!(orphans::mounts))
+        .routes(routes!(orphans::list))
+        .routes(routes!(orphans::remove))
+        .routes(routes!(node_drain::drain))
+        .routes(routes!(node_drain::lost))
+        .routes(routes!(node_drain::undrain))
+        .routes(routes!(pools::list, pools::create))
+        .routes(routes!(pools::get, pools::set, pools::delete))
+        .routes(routes!(classes::list, classes::create))
+        .routes(routes!(classes::get, classes::delete))
+        .routes(routes!(volumes::list, volumes::create))
+        .routes(routes!(
+            volumes::get,
+            volume_delete::delete,
+            volume_update::change
+        ))
+        .routes(routes!(scrubs::start, scrubs::cancel))
+        .routes(routes!(scrubs::acknowledge))
+        .routes(routes!(volume_delete::retire))
+        .routes(routes!(volume_delete::tombstones))
+        .routes(routes!(volumes::replicas_of, replicas::create))
+        .routes(routes!(replicas::delete))
+        .routes(routes!(volumes::replicas))
+        .routes(routes!(metrics::of_volumes))
+        .routes(routes!(snapshots::list, snapshots::create))
+        .routes(routes!(snapshots::get, snapshots::delete))
+        .routes(routes!(snapshot_restore::restore))
+        .routes(routes!(snapshot_diff::blocks))
+        .routes(routes!(clones::create))
+        .routes(routes!(rollback::begin, rollback::undo))
+        .routes(routes!(recovery::adopt))
+        .routes(routes!(recovery::catalogue))
+        .routes(routes!(attachments::list))
+        .routes(routes!(attachments::list_of, attachments::create))
+        .routes(routes!(attachments::get, attachments::delete))
+        .routes(routes!(controllers::list))
+        .routes(routes!(controllers::get, controllers::delete))
+        .routes(routes!(controllers::transfer_leader))
+        .routes(routes!(ca_rotation::get))
+        .routes(routes!(ca_rotation::succeed))
+        .routes(routes!(ca_rotation::drop_former))
+        .routes(routes!(ca_rotation::renew_token))
+        .routes(routes!(join_tokens::create))
+        .routes(routes!(tenants::list, tenants::create))
+        .routes(routes!(tenants::get, tenants::set, tenants::delete))
+        .routes(routes!(tenants::join_token))
+        .routes(routes!(tokens::list, tokens::create))
+        .routes(routes!(tokens::delete))
+        .routes(routes!(tokens::audit))
+        .routes(routes!(status::status))
+        .routes(routes!(status::differences))
+        .routes(routes!(events::events))
+}
+
+/// The handlers of what a controller answers by itself, and their OpenAPI document.
+pub(crate) fn own() -> OpenApiRouter<Arc<Front>> {
+    OpenApiRouter::new()
+        .routes(routes!(probes::alive))
+        .routes(routes!(probes::ready))
+        .routes(routes!(metrics::of_controller))
+        .routes(routes!(probes::openapi))
+        .routes(routes!(probes::authority))
+        .routes(routes!(backup::download))
+}
+
+/// The OpenAPI document: of everything that is served on the API's address.
+pub fn openapi() -> utoipa::openapi::OpenApi {
+    let mut document = documented().into_openapi();
+    document.merge(own().into_openapi());
+    for path in document.paths.paths.values_mut() {
+        let operations = [&mut path.get, &mut path.post, &mut path.patch, &mut path.delete];
+        for operation in operations.into_iter().flatten() {
+            fail_by_problem(operation);
+            let name = operation.operation_id.as_deref().unwrap_or_default();
+            operation.security =
+                authorize::told(name).map(|roles| vec![SecurityRequirement::new(TOKEN, roles)]);
+        }
+    }
+    let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
+    let components = document.components.get_or_insert_default();
+    components
+        .security_schemes
+        .insert(TOKEN.to_owned(), RefOr::T(bearer));
+    document
+}
+
+/// Failures have a content type of their own, which the attributes of the handlers need not repeat.
+fn fail_by_problem(operation: &mut Operation) {
+    if let Some(RefOr::T(failed)) = operation.responses.responses.get_mut("default")
+        && let Some(content) = failed.content.shift_remove("application/json")
+    {
+        failed.content.insert(CONTENT_TYPE.to_owned(), content);
+    }
+}

@@ -1,21 +1,20 @@
 //! Nodes that are emptied: drained while they are there, replaced when they are gone.
 
-use std::sync::Arc;
-
-use axum::extract::State;
+use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::Node;
 use stor_api::problem::Problem;
 
-use crate::response::{Answer, plan};
-use crate::extract::{At, Manner, Params};
 use super::nodes::show_node;
+use crate::extract::{At, Manner, Params};
 use crate::problem::Failure;
+use crate::response::{Answer, plan};
 use stor_catalogue::command::Leaving;
 use stor_catalogue::snapshot::{self, Which};
 use stor_catalogue::{Action, load};
-use stor_cluster::cluster::Cluster;
-use stor_cluster::reconcile::{self, drain_and_rebuild};
+use stor_cluster::cluster::Context;
+use stor_cluster::placement::evacuation;
+use stor_cluster::reconcile;
 
 /// Empty a node: nothing new is placed there, each of its replicas gets another in its place and goes when that one is
 /// in sync. With `dry_run`: what is left to be done, also of a drain that is under way.
@@ -23,12 +22,12 @@ use stor_cluster::reconcile::{self, drain_and_rebuild};
     params(("node" = String, Path), Manner),
     responses((status = 202, body = Node, description = "Empty when no volume has a replica there any more"),
         (status = "default", body = Problem)))]
-pub(crate) async fn drain(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn drain(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
 ) -> Answer {
-    empty(&cluster, name, manner, Leaving::Drain).await
+    empty(&ctx, name, manner, Leaving::Drain).await
 }
 
 /// Declare a node that is not connected gone for good: its replicas are replaced at once. If it comes back, it removes
@@ -36,27 +35,27 @@ pub(crate) async fn drain(
 #[utoipa::path(post, path = "/api/v1/nodes/{node}/lost", operation_id = "nodes_lost", tag = "nodes",
     params(("node" = String, Path), Manner),
     responses((status = 202, body = Node), (status = "default", body = Problem)))]
-pub(crate) async fn lost(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn lost(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
 ) -> Answer {
-    if cluster.look().await?.end().online(&name) {
+    if ctx.look().await?.end().online(&name) {
         let title = format!("node {name} is connected");
         return Err(Failure::conflict("state", title)
             .because("Only a node that is gone is lost.")
             .remedy(format!("move its replicas away: storctl node drain {name}")));
     }
-    empty(&cluster, name, manner, Leaving::Lost).await
+    empty(&ctx, name, manner, Leaving::Lost).await
 }
 
-async fn empty(cluster: &Cluster, name: String, manner: Manner, how: Leaving) -> Answer {
+async fn empty(ctx: &Context, name: String, manner: Manner, how: Leaving) -> Answer {
     if manner.dry_run {
-        let mut look = cluster.look().await?;
+        let mut look = ctx.look().await?;
         let found = load::node(look.rows(), &name).await?;
         let node = found.ok_or_else(|| Failure::not_found(format!("node {name}")))?;
         let lost = how == Leaving::Lost;
-        let empty = [drain_and_rebuild::Empty {
+        let empty = [evacuation::Empty {
             node: node.name,
             lost,
         }];
@@ -75,25 +74,25 @@ async fn empty(cluster: &Cluster, name: String, manner: Manner, how: Leaving) ->
         name: name.clone(),
         leaving: Some(how),
     };
-    cluster.propose(action).await??;
-    show_node(cluster, &name, StatusCode::ACCEPTED).await
+    ctx.propose(action).await??;
+    show_node(ctx, &name, StatusCode::ACCEPTED).await
 }
 
-fn told(step: &drain_and_rebuild::Step) -> String {
-    let drain_and_rebuild::Step {
+fn told(step: &evacuation::Step) -> String {
+    let evacuation::Step {
         volume, node, fate, ..
     } = step;
     match fate {
-        drain_and_rebuild::Fate::Replace(_, to, pool) => {
+        evacuation::Fate::Replace(_, to, pool) => {
             format!("move the replica of volume {volume} from {node} to {to} (pool {pool})")
         }
-        drain_and_rebuild::Fate::UnderWay(what) => format!("go on with volume {volume}: {what}"),
-        drain_and_rebuild::Fate::Leaving => format!("go on with volume {volume}: its engine lets the replica go"),
-        drain_and_rebuild::Fate::Kept(why) => format!("keep the replica of volume {volume} on {node}: {why}"),
-        drain_and_rebuild::Fate::GiveUp(_) => {
+        evacuation::Fate::UnderWay(what) => format!("go on with volume {volume}: {what}"),
+        evacuation::Fate::Leaving => format!("go on with volume {volume}: its engine lets the replica go"),
+        evacuation::Fate::Kept(why) => format!("keep the replica of volume {volume} on {node}: {why}"),
+        evacuation::Fate::GiveUp(_) => {
             format!("give the unfinished replica of volume {volume} on {node} up, and make it elsewhere")
         }
-        drain_and_rebuild::Fate::Stuck(why) => {
+        evacuation::Fate::Stuck(why) => {
             format!("leave the replica of volume {volume} on {node}, which can't be moved: {why}")
         }
     }
@@ -103,8 +102,8 @@ fn told(step: &drain_and_rebuild::Step) -> String {
 #[utoipa::path(post, path = "/api/v1/nodes/{node}/undrain", operation_id = "nodes_undrain", tag = "nodes",
     params(("node" = String, Path), Manner),
     responses((status = 200, body = Node), (status = "default", body = Problem)))]
-pub(crate) async fn undrain(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn undrain(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
 ) -> Answer {
@@ -113,8 +112,8 @@ pub(crate) async fn undrain(
         leaving: None,
     };
     let step = format!("let node {name} hold replicas again");
-    crate::response::change(&cluster, manner, action, step, |_| {
-        show_node(&cluster, &name, StatusCode::OK)
+    crate::response::change(&ctx, manner, action, step, |_| {
+        show_node(&ctx, &name, StatusCode::OK)
     })
     .await
 }

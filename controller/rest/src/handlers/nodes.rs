@@ -1,30 +1,29 @@
 //! Nodes and their disks.
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 
-use axum::extract::State;
+use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Disk, Node, NodeChange, NodeKind, NodeSpec, Page};
 use stor_api::problem::Problem;
 
-use crate::response::{Answer, change, created, cut, done, object, page};
 use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
 use crate::problem::Failure;
+use crate::response::{Answer, change, created, cut, done, object, page};
 use stor_catalogue::command::{self, NodeWish};
 use stor_catalogue::{Action, load};
-use stor_cluster::cluster::{Cluster, may_see, tenant};
+use stor_cluster::cluster::Context;
 use stor_cluster::status;
 
 /// All nodes, by name.
 #[utoipa::path(get, path = "/api/v1/nodes", operation_id = "nodes_list", tag = "nodes", params(List),
     responses((status = 200, body = Page<Node>), (status = "default", body = Problem)))]
-pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let mut look = cluster.look().await?;
-    if tenant().is_some() {
+pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let mut look = ctx.look().await?;
+    if look.tenant().is_some() {
         let mut rows = load::nodes(look.rows()).await?;
-        rows.retain(|row| may_see(row.tenant.as_ref()));
+        rows.retain(|row| look.may_see(row.tenant.as_ref()));
         let nodes = rows.iter().map(|row| status::node(row, &look.seen)).collect();
         return Ok(cut(nodes, &list, |node: &Node| node.name.clone()));
     }
@@ -36,19 +35,19 @@ pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Para
 /// One node.
 #[utoipa::path(get, path = "/api/v1/nodes/{node}", operation_id = "nodes_get", tag = "nodes", params(("node" = String, Path)),
     responses((status = 200, body = Node), (status = "default", body = Problem)))]
-pub(crate) async fn get(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn get(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     _: Params<Nothing>,
 ) -> Answer {
-    show_node(&cluster, &name, StatusCode::OK).await
+    show_node(&ctx, &name, StatusCode::OK).await
 }
 
-pub(crate) async fn show_node(cluster: &Cluster, name: &str, status: StatusCode) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn show_node(ctx: &Context, name: &str, status: StatusCode) -> Answer {
+    let mut look = ctx.look().await?;
     let row = load::node(look.rows(), name)
         .await?
-        .filter(|row| may_see(row.tenant.as_ref()))
+        .filter(|row| look.may_see(row.tenant.as_ref()))
         .ok_or_else(|| Failure::not_found(format!("node {name}")))?;
     Ok(object(status, row.revision, &status::node(&row, &look.seen)))
 }
@@ -57,8 +56,8 @@ pub(crate) async fn show_node(cluster: &Cluster, name: &str, status: StatusCode)
 #[utoipa::path(post, path = "/api/v1/nodes", operation_id = "nodes_create", tag = "nodes", params(Manner), request_body = NodeSpec,
     responses((status = 201, body = Node), (status = 200, body = Node, description = "It was registered already"),
         (status = "default", body = Problem)))]
-pub(crate) async fn create(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
     Params(manner): Params<Manner>,
     Body(spec): Body<NodeSpec>,
 ) -> Answer {
@@ -80,8 +79,8 @@ pub(crate) async fn create(
         tenant: spec.tenant,
     };
     let step = format!("register node {} at {}", wish.name, wish.address);
-    change(&cluster, manner, Action::RegisterNode(wish), step, |outcome| {
-        show_node(&cluster, &spec.name, created(&outcome))
+    change(&ctx, manner, Action::RegisterNode(wish), step, |outcome| {
+        show_node(&ctx, &spec.name, created(&outcome))
     })
     .await
 }
@@ -105,8 +104,8 @@ fn check_address(address: &str) -> Result<(), Failure> {
 /// Change a node's properties.
 #[utoipa::path(patch, path = "/api/v1/nodes/{node}", operation_id = "nodes_set", tag = "nodes", params(("node" = String, Path), Manner),
     request_body = NodeChange, responses((status = 200, body = Node), (status = "default", body = Problem)))]
-pub(crate) async fn set(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn set(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
@@ -119,8 +118,8 @@ pub(crate) async fn set(
         expect,
         properties: wanted.properties,
     };
-    change(&cluster, manner, action, step, |_| {
-        show_node(&cluster, &name, StatusCode::OK)
+    change(&ctx, manner, action, step, |_| {
+        show_node(&ctx, &name, StatusCode::OK)
     })
     .await
 }
@@ -129,17 +128,17 @@ pub(crate) async fn set(
 /// deleted volumes.
 #[utoipa::path(delete, path = "/api/v1/nodes/{node}", operation_id = "nodes_delete", tag = "nodes", params(("node" = String, Path), Manner),
     responses((status = 204), (status = "default", body = Problem)))]
-pub(crate) async fn delete(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
 ) -> Answer {
     let step = format!("forget node {name}");
     // Force is for nodes that are gone. One that is there can do its work, and be asked about.
-    let force = manner.force && !cluster.look().await?.end().online(&name);
+    let force = manner.force && !ctx.look().await?.end().online(&name);
     change(
-        &cluster,
+        &ctx,
         manner,
         Action::DeleteNode {
             name: name.clone(),
@@ -148,8 +147,8 @@ pub(crate) async fn delete(
         },
         step,
         |_| async {
-            cluster.sessions.close(&name);
-            cluster.observed.forget(&name);
+            ctx.cluster().sessions.close(&name);
+            ctx.cluster().observed.forget(&name);
             Ok(done())
         },
     )
@@ -159,8 +158,8 @@ pub(crate) async fn delete(
 /// Block devices of the nodes that are online.
 #[utoipa::path(get, path = "/api/v1/disks", operation_id = "nodes_disks", tag = "nodes", params(List),
     responses((status = 200, body = Page<Disk>), (status = "default", body = Problem)))]
-pub(crate) async fn disks(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn disks(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let mut look = ctx.look().await?;
     if let Some(node) = &list.node
         && load::node(look.rows(), node).await?.is_none()
     {

@@ -1,17 +1,15 @@
 //! What is in pools and belongs to nothing, and the file systems on which pools could be: as nodes report it.
 
-use std::sync::Arc;
-
-use axum::extract::State;
+use axum::Extension;
 use stor_api::objects::{Mount, Orphan, OrphanRemoval, Page};
 use stor_api::problem::Problem;
 use stor_proto::satellite::{RemoveOrphans, from_controller};
 
-use crate::response::{Answer, cut, done, plan};
 use crate::extract::{At, Body, List, Manner, Params};
 use crate::problem::Failure;
+use crate::response::{Answer, cut, done, plan};
 use stor_catalogue::load;
-use stor_cluster::cluster::Cluster;
+use stor_cluster::cluster::Context;
 use stor_cluster::status;
 
 /// Names in one request.
@@ -20,8 +18,8 @@ const MOST: usize = 10_000;
 /// File systems of the nodes that are online.
 #[utoipa::path(get, path = "/api/v1/mounts", operation_id = "nodes_mounts", tag = "nodes", params(List),
     responses((status = 200, body = Page<Mount>), (status = "default", body = Problem)))]
-pub(crate) async fn mounts(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let seen = seen(&cluster, &list).await?;
+pub(super) async fn mounts(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let seen = seen(&ctx, &list).await?;
     let mounts = status::mounts(&seen, list.node.as_deref());
     Ok(cut(mounts, &list, |mount: &Mount| {
         format!("{} {}", mount.node, mount.path)
@@ -31,15 +29,15 @@ pub(crate) async fn mounts(State(cluster): State<Arc<Cluster>>, Params(list): Pa
 /// What is in the pools of nodes that are online and belongs to no replica or snapshot.
 #[utoipa::path(get, path = "/api/v1/orphans", operation_id = "pools_orphans", tag = "pools", params(List),
     responses((status = 200, body = Page<Orphan>), (status = "default", body = Problem)))]
-pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let seen = seen(&cluster, &list).await?;
+pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let seen = seen(&ctx, &list).await?;
     let orphans = status::orphans(&seen, list.node.as_deref());
     let key = |orphan: &Orphan| format!("{} {} {}", orphan.node, orphan.pool, orphan.name);
     Ok(cut(orphans, &list, key))
 }
 
-async fn seen(cluster: &Cluster, list: &List) -> Result<stor_cluster::observed::Observations, Failure> {
-    let mut look = cluster.look().await?;
+async fn seen(ctx: &Context, list: &List) -> Result<stor_cluster::observed::Observations, Failure> {
+    let mut look = ctx.look().await?;
     if let Some(node) = &list.node
         && load::node(look.rows(), node).await?.is_none()
     {
@@ -53,8 +51,8 @@ async fn seen(cluster: &Cluster, list: &List) -> Result<stor_cluster::observed::
 #[utoipa::path(post, path = "/api/v1/pools/{pool}/nodes/{node}/remove-orphans", operation_id = "pools_remove_orphans",
     tag = "pools", params(("pool" = String, Path), ("node" = String, Path), Manner), request_body = OrphanRemoval,
     responses((status = 204), (status = "default", body = Problem)))]
-pub(crate) async fn remove(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn remove(
+    Extension(ctx): Extension<Context>,
     At((pool, node)): At<(String, String)>,
     Params(manner): Params<Manner>,
     Body(removal): Body<OrphanRemoval>,
@@ -64,7 +62,7 @@ pub(crate) async fn remove(
             "give 1 to {MOST} names of what is to be removed"
         )));
     }
-    let mut look = cluster.look().await?;
+    let mut look = ctx.look().await?;
     if load::pool(look.rows(), &pool, &node).await?.is_none() {
         return Err(Failure::not_found(format!("pool {pool} on {node}")));
     }
@@ -82,23 +80,24 @@ pub(crate) async fn remove(
         Failure::conflict("offline", format!("node {node} is not connected"))
             .remedy("start its satellite, then ask again")
     };
-    if !cluster.sessions.is_open(&node) {
+    if !ctx.cluster().sessions.is_open(&node) {
         return Err(offline());
     }
     let change = format!("remove {} of pool {pool} on {node}", removal.names.join(", "));
-    cluster.note(&change).await?;
+    ctx.note(&change).await?;
     let message = RemoveOrphans {
         pool,
         names: removal.names,
         revision,
         history: history.map(|history| history.id.to_string()).unwrap_or_default(),
     };
-    if cluster
+    if ctx
+        .cluster()
         .sessions
         .tell(&node, from_controller::Kind::RemoveOrphans(message))
     {
         return Ok(done());
     }
-    cluster.note_failure(&change, "the node is not connected").await;
+    ctx.note_failure(&change, "the node is not connected").await;
     Err(offline())
 }

@@ -6,7 +6,7 @@ use stor_proto::satellite::Disk;
 use crate::problem::Failure;
 use stor_catalogue::command::{Consent, Device, DiskIdentity, PoolKind, PoolWish};
 use stor_catalogue::load;
-use stor_cluster::cluster::Cluster;
+use stor_cluster::cluster::Context;
 use stor_cluster::status;
 
 /// Disks of one pool; LVM could do more.
@@ -19,14 +19,14 @@ const THIN: &str = "thin";
 
 /// A pool's place as it is stored.
 #[derive(Debug)]
-pub(crate) struct Place {
-    pub(crate) kind: PoolKind,
-    pub(crate) dir: String,
-    pub(crate) devices: Vec<Device>,
+pub(super) struct Place {
+    pub(super) kind: PoolKind,
+    pub(super) dir: String,
+    pub(super) devices: Vec<Device>,
 }
 
 /// Reads the place out of what was asked for.
-pub(crate) async fn place(cluster: &Cluster, spec: &PoolSpec) -> Result<Place, Failure> {
+pub(super) async fn place(ctx: &Context, spec: &PoolSpec) -> Result<Place, Failure> {
     let thin = !spec.lvm_thin.is_empty() || !spec.devices.is_empty();
     match (spec.dir.is_empty(), thin) {
         (false, true) => Err(Failure::invalid(
@@ -44,7 +44,7 @@ pub(crate) async fn place(cluster: &Cluster, spec: &PoolSpec) -> Result<Place, F
             devices: Vec::new(),
         }),
         (true, true) => {
-            let (devices, there) = devices(cluster, spec).await?;
+            let (devices, there) = devices(ctx, spec).await?;
             let dir = match there {
                 // Pools of earlier versions have other names.
                 Some(dir) if spec.lvm_thin.is_empty() => dir,
@@ -60,7 +60,7 @@ pub(crate) async fn place(cluster: &Cluster, spec: &PoolSpec) -> Result<Place, F
 }
 
 /// What making the pool means, in a plan.
-pub(crate) fn step(wish: &PoolWish) -> String {
+pub(super) fn step(wish: &PoolWish) -> String {
     let PoolWish { name, node, dir, .. } = wish;
     let paths: Vec<_> = wish.devices.iter().map(|device| device.path.as_str()).collect();
     match wish.kind {
@@ -148,7 +148,7 @@ fn thin_pool(spec: &PoolSpec) -> Result<String, Failure> {
 }
 
 /// The disks as their node sees them now. Of a pool that is there already, as they were, and the thin pool that was made of them.
-async fn devices(cluster: &Cluster, spec: &PoolSpec) -> Result<(Vec<Device>, Option<String>), Failure> {
+async fn devices(ctx: &Context, spec: &PoolSpec) -> Result<(Vec<Device>, Option<String>), Failure> {
     if spec.devices.is_empty() {
         if spec.wipe {
             return Err(Failure::invalid("there are no disks to wipe: none is given"));
@@ -163,7 +163,7 @@ async fn devices(cluster: &Cluster, spec: &PoolSpec) -> Result<(Vec<Device>, Opt
             "a pool has at most {MOST_DEVICES} disks, each given once"
         )));
     }
-    let mut look = cluster.look().await?;
+    let mut look = ctx.look().await?;
     if let Some(row) = load::pool(look.rows(), &spec.name, &spec.node).await?
         && row.wish.devices.iter().map(|device| &device.path).eq(&paths)
     {

@@ -1,22 +1,19 @@
 //! Pools: one object for each pool on each node.
 
-use std::sync::Arc;
-
-use axum::extract::State;
+use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Page, Pool, PoolChange, PoolSpec};
 use stor_api::problem::Problem;
 
-use crate::response::{Answer, change, created, cut, done, object};
-use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
 use super::pool_backing;
-use crate::problem::Failure;
 use super::tenants::need_tenant;
+use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
+use crate::problem::Failure;
+use crate::response::{Answer, change, created, cut, done, object};
 use stor_catalogue::command::{PoolKind, PoolWish};
 use stor_catalogue::{Action, load, row};
-use stor_cluster::cluster::{Cluster, Look, tenant};
-use stor_cluster::observed::Observations;
+use stor_cluster::cluster::{Context, Look};
 use stor_cluster::status;
 
 /// Thin volumes are promised more than there is; this much, unless another limit is given.
@@ -27,8 +24,8 @@ const MOST_OVERPROVISION: f64 = 1_000.0;
 /// Pools, by name and node.
 #[utoipa::path(get, path = "/api/v1/pools", operation_id = "pools_list", tag = "pools", params(List),
     responses((status = 200, body = Page<Pool>), (status = "default", body = Problem)))]
-pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let mut look = ctx.look().await?;
     let mut rows = load::pools(look.rows()).await?;
     let own = own_pools(&mut look).await?;
     rows.retain(|row| own.is_empty() || own.contains(&row.wish.name));
@@ -36,19 +33,19 @@ pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Para
     let mut pools: Vec<Pool> = rows
         .iter()
         .filter(|row| list.node.as_ref().is_none_or(|node| *node == row.wish.node))
-        .map(|row| shown(row, &nodes, &look.seen))
+        .map(|row| shown(row, &nodes, &look))
         .collect();
     pools.sort_by_key(key);
     Ok(cut(pools, &list, key))
 }
 
 /// To tenants without what others have in it, and of what it is made.
-fn shown(row: &row::Pool, nodes: &[row::Node], seen: &Observations) -> Pool {
-    let mut pool = status::pool(row, seen);
+fn shown(row: &row::Pool, nodes: &[row::Node], look: &Look) -> Pool {
+    let mut pool = status::pool(row, &look.seen);
     if let Some(node) = nodes.iter().find(|node| node.name == pool.node) {
         pool.node_properties.clone_from(&node.properties);
     }
-    if tenant().is_some() {
+    if look.tenant().is_some() {
         pool.dir.clear();
         pool.devices.clear();
         (pool.promised_bytes, pool.replicas) = (0, 0);
@@ -58,7 +55,7 @@ fn shown(row: &row::Pool, nodes: &[row::Node], seen: &Observations) -> Pool {
 
 /// The pools that whoever asks may use; empty: all.
 async fn own_pools(look: &mut Look) -> Result<Vec<String>, Failure> {
-    match tenant() {
+    match look.tenant().map(str::to_owned) {
         Some(tenant) => Ok(need_tenant(look, &tenant).await?.wish.pools),
         None => Ok(Vec::new()),
     }
@@ -72,41 +69,37 @@ fn key(pool: &Pool) -> String {
 #[utoipa::path(get, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_get", tag = "pools",
     params(("pool" = String, Path), ("node" = String, Path)),
     responses((status = 200, body = Pool), (status = "default", body = Problem)))]
-pub(crate) async fn get(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn get(
+    Extension(ctx): Extension<Context>,
     At((name, node)): At<(String, String)>,
     _: Params<Nothing>,
 ) -> Answer {
-    show_pool(&cluster, &name, &node, StatusCode::OK).await
+    show_pool(&ctx, &name, &node, StatusCode::OK).await
 }
 
-async fn show_pool(cluster: &Cluster, name: &str, node: &str, status: StatusCode) -> Answer {
-    let mut look = cluster.look().await?;
+async fn show_pool(ctx: &Context, name: &str, node: &str, status: StatusCode) -> Answer {
+    let mut look = ctx.look().await?;
     let own = own_pools(&mut look).await?;
     let row = load::pool(look.rows(), name, node)
         .await?
         .filter(|row| own.is_empty() || own.contains(&row.wish.name))
         .ok_or_else(|| Failure::not_found(format!("pool {name} on {node}")))?;
     let of = load::node(look.rows(), node).await?;
-    Ok(object(
-        status,
-        row.revision,
-        &shown(&row, of.as_slice(), &look.seen),
-    ))
+    Ok(object(status, row.revision, &shown(&row, of.as_slice(), &look)))
 }
 
 /// Make a pool on a node.
 #[utoipa::path(post, path = "/api/v1/pools", operation_id = "pools_create", tag = "pools", params(Manner), request_body = PoolSpec,
     responses((status = 201, body = Pool), (status = 200, body = Pool, description = "It was there already"),
         (status = "default", body = Problem)))]
-pub(crate) async fn create(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
     Params(manner): Params<Manner>,
     Body(spec): Body<PoolSpec>,
 ) -> Answer {
     name::check(name::Kind::Pool, &spec.name).map_err(Failure::invalid)?;
     name::check_tags(&spec.tags).map_err(Failure::invalid)?;
-    let place = pool_backing::place(&cluster, &spec).await?;
+    let place = pool_backing::place(&ctx, &spec).await?;
     let wish = PoolWish {
         name: spec.name,
         node: spec.node,
@@ -123,8 +116,8 @@ pub(crate) async fn create(
     };
     let (name, node) = (wish.name.clone(), wish.node.clone());
     let step = pool_backing::step(&wish);
-    change(&cluster, manner, Action::CreatePool(wish), step, |outcome| {
-        show_pool(&cluster, &name, &node, created(&outcome))
+    change(&ctx, manner, Action::CreatePool(wish), step, |outcome| {
+        show_pool(&ctx, &name, &node, created(&outcome))
     })
     .await
 }
@@ -153,8 +146,8 @@ fn thousandths(limit: f64) -> Result<u64, Failure> {
 #[utoipa::path(patch, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_set", tag = "pools",
     params(("pool" = String, Path), ("node" = String, Path), Manner), request_body = PoolChange,
     responses((status = 200, body = Pool), (status = "default", body = Problem)))]
-pub(crate) async fn set(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn set(
+    Extension(ctx): Extension<Context>,
     At((name, node)): At<(String, String)>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
@@ -171,11 +164,11 @@ pub(crate) async fn set(
         overprovision_milli: wanted.overprovision.map(thousandths).transpose()?,
     };
     change(
-        &cluster,
+        &ctx,
         manner,
         action,
         format!("change pool {name} on node {node}"),
-        |_| show_pool(&cluster, &name, &node, StatusCode::OK),
+        |_| show_pool(&ctx, &name, &node, StatusCode::OK),
     )
     .await
 }
@@ -185,13 +178,13 @@ pub(crate) async fn set(
 #[utoipa::path(delete, path = "/api/v1/pools/{pool}/nodes/{node}", operation_id = "pools_delete", tag = "pools",
     params(("pool" = String, Path), ("node" = String, Path), Manner),
     responses((status = 204), (status = "default", body = Problem)))]
-pub(crate) async fn delete(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
     At((name, node)): At<(String, String)>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
 ) -> Answer {
-    let mut look = cluster.look().await?;
+    let mut look = ctx.look().await?;
     let row = load::pool(look.rows(), &name, &node).await?;
     let left = match row.map_or(PoolKind::File, |row| row.wish.kind) {
         PoolKind::File => "its directory stays",
@@ -226,7 +219,7 @@ pub(crate) async fn delete(
         .map(|report| report.error.clone())
         .filter(|error| !error.is_empty());
     change(
-        &cluster,
+        &ctx,
         manner,
         Action::DeletePool {
             name,

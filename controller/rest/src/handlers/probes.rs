@@ -34,7 +34,7 @@ pub(crate) async fn ready(State(front): State<Arc<Front>>) -> Response {
 /// The document as text: it never changes.
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| {
     // What is made of constants always can be written.
-    serde_json::to_vec(&crate::openapi()).unwrap_or_default().into()
+    serde_json::to_vec(&super::openapi()).unwrap_or_default().into()
 });
 
 /// The OpenAPI document.

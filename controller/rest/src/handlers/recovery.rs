@@ -1,11 +1,10 @@
 //! The catalogue's own state, and volumes whose data is later than it.
 
 use std::str::FromStr;
-use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::Json;
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::name;
@@ -14,13 +13,13 @@ use stor_api::problem::Problem;
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
-use crate::response::{Answer, object, plan};
 use crate::extract::{At, Body, Manner, Nothing, Params};
 use crate::problem::Failure;
-use super::volumes::need;
-use stor_cluster::recovery::stale_catalogue::{self, Adopting, Cannot, Findings, Standing};
+use crate::response::{Answer, object, plan};
 use stor_catalogue::{Action, load, row};
-use stor_cluster::cluster::{Cluster, Look};
+use stor_cluster::cluster::{Context, Look};
+use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::recovery::{self, Adopting, Cannot, Findings, Standing};
 use stor_cluster::status;
 
 /// A volume that was just locked: its nodes are given this long to say what its replicas hold.
@@ -31,8 +30,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// The catalogue as the leader has it.
 #[utoipa::path(get, path = "/api/v1/catalogue", operation_id = "catalogue_get", tag = "cluster",
     responses((status = 200, body = CatalogueInfo), (status = "default", body = Problem)))]
-pub(crate) async fn catalogue(State(cluster): State<Arc<Cluster>>, _: Params<Nothing>) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn catalogue(Extension(ctx): Extension<Context>, _: Params<Nothing>) -> Answer {
+    let mut look = ctx.look().await?;
     let (Some(id), Some(history)) = (
         load::cluster_id(look.rows()).await?,
         load::history(look.rows()).await?,
@@ -45,7 +44,7 @@ pub(crate) async fn catalogue(State(cluster): State<Arc<Cluster>>, _: Params<Not
         generation: history.generation,
         restored: history.restored,
         // Not behind the rows: announced once they can be read.
-        applied: *cluster.raft.applied().borrow(),
+        applied: *ctx.cluster().raft.applied().borrow(),
     };
     Ok(Json(info).into_response())
 }
@@ -63,21 +62,21 @@ async fn findings<'a>(
 }
 
 /// Whether a volume in doubt has nothing left that could be lost.
-pub(crate) async fn is_gone(look: &mut Look, row: &row::Volume) -> Result<bool, Failure> {
+pub(super) async fn is_gone(look: &mut Look, row: &row::Volume) -> Result<bool, Failure> {
     if !row.doubt {
         return Ok(false);
     }
     let (seen, mut nodes) = (look.seen.clone(), Vec::new());
     let findings = findings(look, &mut nodes, &seen).await?;
-    Ok(stale_catalogue::standing(row, &findings) == Standing::Gone)
+    Ok(recovery::standing(row, &findings) == Standing::Gone)
 }
 
 /// Make the catalogue say of a volume what its replicas say.
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/adopt", operation_id = "volumes_adopt", tag = "volumes",
     params(("volume" = String, Path), Manner), request_body = VolumeAdoption,
     responses((status = 200, body = Volume), (status = "default", body = Problem)))]
-pub(crate) async fn adopt(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn adopt(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     Body(spec): Body<VolumeAdoption>,
@@ -85,17 +84,17 @@ pub(crate) async fn adopt(
     let force = spec.force || manner.force;
     let deadline = tokio::time::Instant::now() + TOLD_WITHIN;
     loop {
-        let mut look = cluster.look().await?;
+        let mut look = ctx.look().await?;
         let (id, row) = chosen(&mut look, &name, spec.id.as_deref()).await?;
         if let Some(row) = row.as_ref().filter(|row| !row.doubt) {
-            lock(&cluster, row, look.end()).await?;
+            lock(&ctx, row, look.end()).await?;
             continue;
         }
         let (seen, mut nodes) = (look.seen.clone(), Vec::new());
         let findings = findings(&mut look, &mut nodes, &seen).await?;
-        let planned = stale_catalogue::adoption(id, &name, row.as_ref(), &findings);
+        let planned = recovery::adoption(id, &name, row.as_ref(), &findings);
         let waits = match &planned {
-            Ok(adopting) => !adopting.risks.is_empty() && !cluster.settled(),
+            Ok(adopting) => !adopting.risks.is_empty() && !ctx.cluster().settled(),
             Err(_) => !findings
                 .replicas(id)
                 .iter()
@@ -108,7 +107,7 @@ pub(crate) async fn adopt(
         }
         let mut adopting = planned.map_err(|cannot| impossible(&name, row.as_ref(), &cannot))?;
         adopting.adoption.tenant.clone_from(&spec.tenant);
-        return carry_out(&cluster, &name, adopting, force, manner.dry_run).await;
+        return carry_out(&ctx, &name, adopting, force, manner.dry_run).await;
     }
 }
 
@@ -119,7 +118,7 @@ async fn chosen(
     id: Option<&str>,
 ) -> Result<(VolumeId, Option<row::Volume>), Failure> {
     let Some(id) = id else {
-        let row = need(look, name).await?;
+        let row = need_volume(look, name).await?;
         return Ok((row.row.volume, Some(row)));
     };
     name::check(name::Kind::Volume, name).map_err(Failure::invalid)?;
@@ -134,7 +133,7 @@ async fn chosen(
 
 /// Locks a volume whose replicas were seen to be later, so that its nodes say more of them.
 async fn lock(
-    cluster: &Cluster,
+    ctx: &Context,
     row: &row::Volume,
     seen: stor_cluster::observed::Observations,
 ) -> Result<(), Failure> {
@@ -145,7 +144,7 @@ async fn lock(
     let action = Action::DoubtVolumes {
         seen: vec![(row.row.volume, view)],
     };
-    cluster.propose(action).await??;
+    ctx.propose(action).await??;
     Ok(())
 }
 
@@ -166,7 +165,7 @@ fn impossible(name: &str, row: Option<&row::Volume>, cannot: &Cannot) -> Failure
         .remedy(remedy)
 }
 
-async fn carry_out(cluster: &Cluster, name: &str, adopting: Adopting, force: bool, dry_run: bool) -> Answer {
+async fn carry_out(ctx: &Context, name: &str, adopting: Adopting, force: bool, dry_run: bool) -> Answer {
     let Adopting {
         adoption,
         mut steps,
@@ -195,9 +194,9 @@ async fn carry_out(cluster: &Cluster, name: &str, adopting: Adopting, force: boo
         .because(why)
         .remedy("bring it back first; with --force, what only it has is lost"));
     }
-    cluster.propose(Action::AdoptVolume(adoption)).await??;
-    let mut look = cluster.look().await?;
-    let row = need(&mut look, name).await?;
+    ctx.propose(Action::AdoptVolume(adoption)).await??;
+    let mut look = ctx.look().await?;
+    let row = need_volume(&mut look, name).await?;
     Ok(object(
         StatusCode::OK,
         row.row.revision,

@@ -1,9 +1,8 @@
 //! Volumes that go back to a snapshot, and those that give that up.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use axum::extract::State;
+use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::Volume;
 use stor_api::problem::Problem;
@@ -12,32 +11,33 @@ use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::{Lineage, ReplicaId};
 use uuid::Uuid;
 
-use crate::response::{Answer, change};
+use super::volumes::show_volume;
 use crate::extract::{At, Manner, Params};
 use crate::problem::Failure;
-use super::snapshots::need_snapshot;
-use super::volumes::{need, show_volume};
-use stor_cluster::recovery::stale_catalogue;
+use crate::response::{Answer, change};
 use stor_catalogue::command::RollBack;
 use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot};
 use stor_catalogue::{Action, load, row};
-use stor_cluster::cluster::{Cluster, Look};
+use stor_cluster::cluster::{Context, Look};
 use stor_cluster::observed::Observations;
+use stor_cluster::operations::lookup::need_snapshot;
+use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::recovery;
 
 /// Make a detached volume what a snapshot of it holds. What it held is lost once that is done; snapshots stay.
 #[utoipa::path(post, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback",
     tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), Manner),
     responses((status = 202, body = Volume, description = "Done when it is not in state creating any more"),
         (status = "default", body = Problem)))]
-pub(crate) async fn begin(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn begin(
+    Extension(ctx): Extension<Context>,
     At((volume, name)): At<(String, String)>,
     Params(manner): Params<Manner>,
 ) -> Answer {
-    let mut look = cluster.look().await?;
-    let row = need(&mut look, &volume).await?;
+    let mut look = ctx.look().await?;
+    let row = need_volume(&mut look, &volume).await?;
     let one = need_snapshot(&mut look, &volume, &name).await?;
-    if let Some(why) = stale_catalogue::in_short(&row, &look.seen) {
+    if let Some(why) = recovery::in_short(&row, &look.seen) {
         return Err(Failure::behind(&row.name, &format!("It is known of it: {why}.")));
     }
     let copies = usable(&row, &one, &look.seen);
@@ -52,8 +52,8 @@ pub(crate) async fn begin(
     });
     drop(look);
     let step = format!("make volume {volume} what snapshot {volume}@{name} holds; what it holds now is lost");
-    change(&cluster, manner, action, step, async |_| {
-        show_volume(&cluster, &volume, StatusCode::ACCEPTED).await
+    change(&ctx, manner, action, step, async |_| {
+        show_volume(&ctx, &volume, StatusCode::ACCEPTED).await
     })
     .await
 }
@@ -62,13 +62,13 @@ pub(crate) async fn begin(
 #[utoipa::path(delete, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback_undo",
     tag = "snapshots", params(("volume" = String, Path), ("name" = String, Path), Manner),
     responses((status = 200, body = Volume), (status = "default", body = Problem)))]
-pub(crate) async fn undo(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn undo(
+    Extension(ctx): Extension<Context>,
     At((volume, name)): At<(String, String)>,
     Params(manner): Params<Manner>,
 ) -> Answer {
-    let mut look = cluster.look().await?;
-    let row = need(&mut look, &volume).await?;
+    let mut look = ctx.look().await?;
+    let row = need_volume(&mut look, &volume).await?;
     need_snapshot(&mut look, &volume, &name).await?;
     drop(look);
     let action = Action::UndoRollBack {
@@ -76,8 +76,8 @@ pub(crate) async fn undo(
         expect: row.row.view.epoch,
     };
     let step = format!("make volume {volume} what it was before it went back");
-    change(&cluster, manner, action, step, async |_| {
-        show_volume(&cluster, &volume, StatusCode::OK).await
+    change(&ctx, manner, action, step, async |_| {
+        show_volume(&ctx, &volume, StatusCode::OK).await
     })
     .await
 }

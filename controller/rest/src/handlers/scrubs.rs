@@ -1,19 +1,18 @@
 //! Scrubs of volumes: begun, looked at, ended, acknowledged.
 
-use std::sync::Arc;
-
-use axum::extract::State;
+use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::{ScrubSpec, Volume};
 use stor_api::problem::Problem;
 
-use crate::response::{Answer, change};
+use super::volumes::show_volume;
 use crate::extract::{At, Body, Manner, Params};
 use crate::problem::Failure;
-use super::volumes::{need, show_volume};
-use stor_cluster::recovery::stale_catalogue;
+use crate::response::{Answer, change};
 use stor_catalogue::Action;
-use stor_cluster::cluster::Cluster;
+use stor_cluster::cluster::Context;
+use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::recovery;
 
 /// Less would never end, more is as good as none.
 const RATES: std::ops::RangeInclusive<u64> = (64 << 10)..=(64 << 30);
@@ -23,8 +22,8 @@ const RATES: std::ops::RangeInclusive<u64> = (64 << 10)..=(64 << 30);
     params(("volume" = String, Path), Manner), request_body = ScrubSpec,
     responses((status = 202, body = Volume, description = "Its scrub is under way until it says otherwise"),
         (status = "default", body = Problem)))]
-pub(crate) async fn start(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn start(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     Body(spec): Body<ScrubSpec>,
@@ -34,7 +33,7 @@ pub(crate) async fn start(
             "a scrub that only tells what differs takes no copy for right: leave out check_only or prefer",
         ));
     }
-    let rate = spec.bytes_per_second.unwrap_or(cluster.policy.scrub_rate);
+    let rate = spec.bytes_per_second.unwrap_or(ctx.cluster().policy.scrub_rate);
     if !RATES.contains(&rate) {
         return Err(Failure::invalid(format!(
             "{rate} bytes a second are not possible; allowed are {} to {}",
@@ -42,9 +41,9 @@ pub(crate) async fn start(
             RATES.end()
         )));
     }
-    let mut look = cluster.look().await?;
-    let row = need(&mut look, &name).await?;
-    if let Some(why) = stale_catalogue::in_short(&row, &look.seen) {
+    let mut look = ctx.look().await?;
+    let row = need_volume(&mut look, &name).await?;
+    if let Some(why) = recovery::in_short(&row, &look.seen) {
         return Err(Failure::behind(&row.name, &format!("It is known of it: {why}.")));
     }
     drop(look);
@@ -57,8 +56,8 @@ pub(crate) async fn start(
     };
     let then = if spec.check_only { "tell" } else { "mend" };
     let step = format!("compare all copies of volume {name} and {then} what differs");
-    change(&cluster, manner, action, step, async |_| {
-        show_volume(&cluster, &name, StatusCode::ACCEPTED).await
+    change(&ctx, manner, action, step, async |_| {
+        show_volume(&ctx, &name, StatusCode::ACCEPTED).await
     })
     .await
 }
@@ -67,8 +66,8 @@ pub(crate) async fn start(
 #[utoipa::path(delete, path = "/api/v1/volumes/{volume}/scrub", operation_id = "volumes_scrub_cancel", tag = "volumes",
     params(("volume" = String, Path), Manner),
     responses((status = 200, body = Volume), (status = "default", body = Problem)))]
-pub(crate) async fn cancel(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn cancel(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
 ) -> Answer {
@@ -78,8 +77,8 @@ pub(crate) async fn cancel(
         overdue: false,
     };
     let step = format!("end the scrub of volume {name}");
-    change(&cluster, manner, action, step, async |_| {
-        show_volume(&cluster, &name, StatusCode::OK).await
+    change(&ctx, manner, action, step, async |_| {
+        show_volume(&ctx, &name, StatusCode::OK).await
     })
     .await
 }
@@ -88,15 +87,15 @@ pub(crate) async fn cancel(
 #[utoipa::path(post, path = "/api/v1/volumes/{volume}/scrub/acknowledge", operation_id = "volumes_scrub_acknowledge",
     tag = "volumes", params(("volume" = String, Path), Manner),
     responses((status = 200, body = Volume), (status = "default", body = Problem)))]
-pub(crate) async fn acknowledge(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn acknowledge(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
 ) -> Answer {
     let action = Action::AcknowledgeScrub { volume: name.clone() };
     let step = format!("take what scrubs found in volume {name} for seen");
-    change(&cluster, manner, action, step, async |_| {
-        show_volume(&cluster, &name, StatusCode::OK).await
+    change(&ctx, manner, action, step, async |_| {
+        show_volume(&ctx, &name, StatusCode::OK).await
     })
     .await
 }

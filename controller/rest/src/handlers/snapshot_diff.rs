@@ -1,8 +1,6 @@
 //! What is on a snapshot, and what differs between two of a volume: for backups that copy no more than that.
 
-use std::sync::Arc;
-
-use axum::extract::State;
+use axum::Extension;
 use axum::http::StatusCode;
 use serde::Deserialize;
 use stor_api::objects::{SnapshotBlocks, SnapshotPart};
@@ -10,18 +8,18 @@ use stor_api::problem::Problem;
 use stor_proto::satellite::FindChanges;
 use stor_replication::ids::ReplicaId;
 
-use crate::response::{Answer, object};
 use crate::extract::{At, Params};
 use crate::problem::Failure;
-use super::snapshots::need_snapshot;
+use crate::response::{Answer, object};
 use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot, SnapshotPhase};
-use stor_cluster::cluster::Cluster;
+use stor_cluster::cluster::Context;
+use stor_cluster::operations::lookup::need_snapshot;
 
 /// Since when, and from where on.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Which {
+pub(super) struct Which {
     /// Name of an earlier snapshot of the volume: only what differs from it. Absent: all that is no hole.
     #[param(required = false)]
     since: Option<String>,
@@ -36,12 +34,12 @@ pub(crate) struct Which {
 #[utoipa::path(get, path = "/api/v1/snapshots/{volume}/{name}/blocks", operation_id = "snapshots_blocks", tag = "snapshots",
     params(("volume" = String, Path), ("name" = String, Path), Which),
     responses((status = 200, body = SnapshotBlocks), (status = "default", body = Problem)))]
-pub(crate) async fn blocks(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn blocks(
+    Extension(ctx): Extension<Context>,
     At((volume, name)): At<(String, String)>,
     Params(which): Params<Which>,
 ) -> Answer {
-    let mut look = cluster.look().await?;
+    let mut look = ctx.look().await?;
     let one = need_snapshot(&mut look, &volume, &name).await?;
     let base = match &which.since {
         Some(since) => Some(need_snapshot(&mut look, &volume, since).await?),
@@ -73,7 +71,7 @@ pub(crate) async fn blocks(
             base_replica: base_replica.map_or(0, |replica| replica.0),
             from: which.from,
         };
-        match cluster.sessions.find_changes(node, ask).await {
+        match ctx.cluster().sessions.find_changes(node, ask).await {
             Ok(found) => {
                 let part = |part: &stor_proto::satellite::Part| SnapshotPart {
                     offset: part.offset,

@@ -1,27 +1,27 @@
 //! Snapshots.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
+use axum::Extension;
 use axum::Json;
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::name;
 use stor_api::objects::{Page, Snapshot, SnapshotsSpec};
 use stor_api::problem::Problem;
+use stor_cluster::operations::lookup::need_snapshot;
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
-use crate::response::{Answer, change, created, cut, done, object, plan};
 use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
 use crate::problem::Failure;
-use super::volumes::need;
-use stor_cluster::recovery::stale_catalogue;
+use crate::response::{Answer, change, created, cut, done, object, plan};
 use stor_catalogue::command::NewSnapshot;
 use stor_catalogue::snapshot::{self, MOST_AT_ONCE, Which};
 use stor_catalogue::{Action, Outcome, load};
-use stor_cluster::cluster::{Cluster, Look, may_see};
+use stor_cluster::cluster::{Context, Look};
+use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::recovery;
 use stor_cluster::status;
 
 async fn shown(look: &mut Look, rows: &[snapshot::Snapshot]) -> Result<Vec<Snapshot>, Failure> {
@@ -34,26 +34,18 @@ async fn shown(look: &mut Look, rows: &[snapshot::Snapshot]) -> Result<Vec<Snaps
         .collect())
 }
 
-pub(crate) async fn need_snapshot(
-    look: &mut Look,
-    volume: &str,
-    name: &str,
-) -> Result<snapshot::Snapshot, Failure> {
-    let found = snapshot::snapshot_named(look.rows(), volume, name).await?;
-    let found = found.filter(|row| may_see(row.tenant.as_ref()));
-    found.ok_or_else(|| Failure::not_found(format!("snapshot {volume}@{name}")))
-}
-
 /// Snapshots, by volume and in the order in which they were asked for; with `volume`, its own.
 #[utoipa::path(get, path = "/api/v1/snapshots", operation_id = "snapshots_list", tag = "snapshots", params(List),
     responses((status = 200, body = Page<Snapshot>), (status = "default", body = Problem)))]
-pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let mut look = ctx.look().await?;
     let which = list.volume.as_deref().map_or(Which::All, Which::Named);
     let mut rows = snapshot::snapshots(look.rows(), which).await?;
     let key = |row: &snapshot::Snapshot| format!("{} {:020} {}", row.volume_name, row.queued, row.id);
     rows.sort_by_key(key);
-    rows.retain(|row| may_see(row.tenant.as_ref()) && (list.tenant.is_none() || row.tenant == list.tenant));
+    rows.retain(|row| {
+        look.may_see(row.tenant.as_ref()) && (list.tenant.is_none() || row.tenant == list.tenant)
+    });
     let node = list.node.as_ref();
     rows.retain(|row| node.is_none_or(|node| row.copies.values().any(|copy| copy.node == *node)));
     let keys: Vec<(String, String)> = rows.iter().map(|row| (row.id.to_string(), key(row))).collect();
@@ -68,16 +60,16 @@ pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Para
 #[utoipa::path(get, path = "/api/v1/snapshots/{volume}/{name}", operation_id = "snapshots_get", tag = "snapshots",
     params(("volume" = String, Path), ("name" = String, Path)),
     responses((status = 200, body = Snapshot), (status = "default", body = Problem)))]
-pub(crate) async fn get(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn get(
+    Extension(ctx): Extension<Context>,
     At((volume, name)): At<(String, String)>,
     _: Params<Nothing>,
 ) -> Answer {
-    show_one(&cluster, &volume, &name, StatusCode::OK).await
+    show_one(&ctx, &volume, &name, StatusCode::OK).await
 }
 
-pub(crate) async fn show_one(cluster: &Cluster, volume: &str, name: &str, status: StatusCode) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn show_one(ctx: &Context, volume: &str, name: &str, status: StatusCode) -> Answer {
+    let mut look = ctx.look().await?;
     let row = need_snapshot(&mut look, volume, name).await?;
     let items = shown(&mut look, std::slice::from_ref(&row)).await?;
     let one = items
@@ -92,16 +84,16 @@ pub(crate) async fn show_one(cluster: &Cluster, volume: &str, name: &str, status
     responses((status = 201, body = Page<Snapshot>, description = "Look at them until they are ready or failed"),
         (status = 200, body = Page<Snapshot>, description = "They were there already"),
         (status = "default", body = Problem)))]
-pub(crate) async fn create(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
     Params(manner): Params<Manner>,
     Body(spec): Body<SnapshotsSpec>,
 ) -> Answer {
     check(&spec)?;
-    let mut look = cluster.look().await?;
+    let mut look = ctx.look().await?;
     for one in &spec.snapshots {
-        let row = need(&mut look, &one.volume).await?;
-        if let Some(why) = stale_catalogue::in_short(&row, &look.seen) {
+        let row = need_volume(&mut look, &one.volume).await?;
+        if let Some(why) = recovery::in_short(&row, &look.seen) {
             return Err(Failure::behind(&row.name, &format!("It is known of it: {why}.")));
         }
     }
@@ -127,8 +119,8 @@ pub(crate) async fn create(
         return Ok(plan(steps, Vec::new()));
     }
     drop(look);
-    let outcome = cluster.propose(action).await??;
-    let mut look = cluster.look().await?;
+    let outcome = ctx.propose(action).await??;
+    let mut look = ctx.look().await?;
     let mut rows = Vec::new();
     for one in &spec.snapshots {
         rows.push(need_snapshot(&mut look, &one.volume, &one.name).await?);
@@ -162,13 +154,13 @@ fn check(spec: &SnapshotsSpec) -> Result<(), Failure> {
     params(("volume" = String, Path), ("name" = String, Path), Manner),
     responses((status = 202, body = Snapshot, description = "Gone once it is not found any more"),
         (status = 204, description = "Gone"), (status = "default", body = Problem)))]
-pub(crate) async fn delete(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
     At((volume, name)): At<(String, String)>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
 ) -> Answer {
-    let mut look = cluster.look().await?;
+    let mut look = ctx.look().await?;
     let row = need_snapshot(&mut look, &volume, &name).await?;
     drop(look);
     let action = Action::DeleteSnapshot {
@@ -176,9 +168,9 @@ pub(crate) async fn delete(
         expect,
     };
     let step = format!("delete snapshot {volume}@{name}");
-    change(&cluster, manner, action, step, async |_| {
+    change(&ctx, manner, action, step, async |_| {
         // It may be gone by now.
-        let shown = show_one(&cluster, &volume, &name, StatusCode::ACCEPTED).await;
+        let shown = show_one(&ctx, &volume, &name, StatusCode::ACCEPTED).await;
         Ok(shown.unwrap_or_else(|_| done()))
     })
     .await

@@ -1,22 +1,20 @@
 //! Tenants: who they are, what they may have, and the token their nodes join with.
 
-use std::sync::Arc;
-
+use axum::Extension;
 use axum::Json;
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::name;
 use stor_api::objects::{JoinToken, MemberRole, Page, Tenant, TenantChange, TenantSpec};
 use stor_api::problem::Problem;
 
-use crate::response::{Answer, change, created, done, object, page};
 use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
 use crate::problem::Failure;
+use crate::response::{Answer, change, created, done, object, page};
 use stor_catalogue::Action;
 use stor_catalogue::command::NewToken;
 use stor_catalogue::tenant::{self, TenantWish};
-use stor_cluster::cluster::{Cluster, Look, may_see};
+use stor_cluster::cluster::{Context, Look};
 
 /// Pools of one tenant.
 const MOST_POOLS: usize = 256;
@@ -39,17 +37,17 @@ fn shown(row: tenant::Tenant) -> Tenant {
     }
 }
 
-pub(crate) async fn need_tenant(look: &mut Look, name: &str) -> Result<tenant::Tenant, Failure> {
+pub(super) async fn need_tenant(look: &mut Look, name: &str) -> Result<tenant::Tenant, Failure> {
     let found = tenant::tenant(look.rows(), name).await?;
-    let found = found.filter(|row| may_see(Some(&row.wish.name)));
+    let found = found.filter(|row| look.may_see(Some(&row.wish.name)));
     found.ok_or_else(|| Failure::not_found(format!("tenant {name}")))
 }
 
 /// Tenants, by name.
 #[utoipa::path(get, path = "/api/v1/tenants", operation_id = "tenants_list", tag = "tenants", params(List),
     responses((status = 200, body = Page<Tenant>), (status = "default", body = Problem)))]
-pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let mut look = ctx.look().await?;
     let rows = tenant::tenants(look.rows(), &list.after, list.limit() + 1).await?;
     let tenants = rows.into_iter().map(shown).collect();
     Ok(page(tenants, &list, |tenant: &Tenant| tenant.name.clone()))
@@ -59,16 +57,16 @@ pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Para
 #[utoipa::path(get, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_get", tag = "tenants",
     params(("tenant" = String, Path)),
     responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
-pub(crate) async fn get(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn get(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     _: Params<Nothing>,
 ) -> Answer {
-    show(&cluster, &name, StatusCode::OK).await
+    show(&ctx, &name, StatusCode::OK).await
 }
 
-async fn show(cluster: &Cluster, name: &str, status: StatusCode) -> Answer {
-    let mut look = cluster.look().await?;
+async fn show(ctx: &Context, name: &str, status: StatusCode) -> Answer {
+    let mut look = ctx.look().await?;
     let row = need_tenant(&mut look, name).await?;
     Ok(object(status, row.revision, &shown(row)))
 }
@@ -92,8 +90,8 @@ fn pools(mut pools: Vec<String>) -> Result<Vec<String>, Failure> {
     request_body = TenantSpec,
     responses((status = 201, body = Tenant), (status = 200, body = Tenant, description = "It was there already"),
         (status = "default", body = Problem)))]
-pub(crate) async fn create(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
     Params(manner): Params<Manner>,
     Body(spec): Body<TenantSpec>,
 ) -> Answer {
@@ -106,8 +104,8 @@ pub(crate) async fn create(
         most_snapshots: spec.quota_snapshots,
     };
     let step = format!("make tenant {}", spec.name);
-    change(&cluster, manner, Action::CreateTenant(wish), step, |outcome| {
-        show(&cluster, &spec.name, created(&outcome))
+    change(&ctx, manner, Action::CreateTenant(wish), step, |outcome| {
+        show(&ctx, &spec.name, created(&outcome))
     })
     .await
 }
@@ -116,14 +114,14 @@ pub(crate) async fn create(
 #[utoipa::path(patch, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_set", tag = "tenants",
     params(("tenant" = String, Path), Manner), request_body = TenantChange,
     responses((status = 200, body = Tenant), (status = "default", body = Problem)))]
-pub(crate) async fn set(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn set(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
     Body(wanted): Body<TenantChange>,
 ) -> Answer {
-    let mut look = cluster.look().await?;
+    let mut look = ctx.look().await?;
     let now = need_tenant(&mut look, &name).await?;
     drop(look);
     // Zero takes a limit away.
@@ -141,13 +139,9 @@ pub(crate) async fn set(
     // What was not named stays as it was looked at.
     let expect = expect.or(Some(now.revision));
     let step = format!("change what tenant {name} may have");
-    change(
-        &cluster,
-        manner,
-        Action::ChangeTenant { wish, expect },
-        step,
-        |_| show(&cluster, &name, StatusCode::OK),
-    )
+    change(&ctx, manner, Action::ChangeTenant { wish, expect }, step, |_| {
+        show(&ctx, &name, StatusCode::OK)
+    })
     .await
 }
 
@@ -155,15 +149,15 @@ pub(crate) async fn set(
 #[utoipa::path(delete, path = "/api/v1/tenants/{tenant}", operation_id = "tenants_delete", tag = "tenants",
     params(("tenant" = String, Path), Manner),
     responses((status = 204), (status = "default", body = Problem)))]
-pub(crate) async fn delete(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
 ) -> Answer {
     let step = format!("forget tenant {name}; its tokens end");
     let action = Action::DeleteTenant { name, expect };
-    change(&cluster, manner, action, step, |_| async { Ok(done()) }).await
+    change(&ctx, manner, action, step, |_| async { Ok(done()) }).await
 }
 
 /// Make the token with which the tenant's diskless nodes join, as many as there are; the one before ends.
@@ -171,12 +165,12 @@ pub(crate) async fn delete(
     params(("tenant" = String, Path), Manner),
     responses((status = 201, body = JoinToken, description = "The token is shown only now"),
         (status = "default", body = Problem)))]
-pub(crate) async fn join_token(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn join_token(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
 ) -> Answer {
-    let pin = cluster.papers.authority().pin();
+    let pin = ctx.cluster().papers.authority().pin();
     let token = stor_pki::JoinToken::generate(pin)?;
     let action = Action::AddToken(NewToken {
         id: token.id.to_string(),
@@ -188,7 +182,7 @@ pub(crate) async fn join_token(
         tenant: Some(name.clone()),
     });
     let step = format!("make a token for the nodes of tenant {name}; the one before ends");
-    change(&cluster, manner, action, step, |_| async {
+    change(&ctx, manner, action, step, |_| async {
         let made = JoinToken {
             role: MemberRole::Node,
             name: name.clone(),

@@ -1,9 +1,7 @@
 //! Tokens for the API, and the log of what was changed with them.
 
-use std::sync::Arc;
-
+use axum::Extension;
 use axum::Json;
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use jiff::{SignedDuration, Timestamp};
@@ -12,12 +10,13 @@ use stor_api::objects::{Audited, NewToken, Page, Token, TokenRole, TokenSpec};
 use stor_api::problem::Problem;
 use stor_pki::AccessToken;
 
-use crate::response::{Answer, change, done, page};
 use crate::extract::{At, Body, IfMatch, List, Manner, Params};
 use crate::problem::Failure;
+use crate::response::{Answer, change, done, page};
 use stor_catalogue::Action;
 use stor_catalogue::api_token::{self, ApiToken, NewApiToken, Role};
-use stor_cluster::cluster::Cluster;
+use stor_catalogue::audit;
+use stor_cluster::cluster::Context;
 
 /// Longest life of a token that has an end, days.
 const LONGEST: u32 = 3650;
@@ -47,8 +46,8 @@ fn shown(token: ApiToken) -> Token {
 /// The tokens there are; not their secrets.
 #[utoipa::path(get, path = "/api/v1/tokens", operation_id = "tokens_list", tag = "tokens", params(List),
     responses((status = 200, body = Page<Token>), (status = "default", body = Problem)))]
-pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn list(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let mut look = ctx.look().await?;
     let tokens = api_token::tokens(look.rows(), &list.after, list.limit() + 1).await?;
     let tokens = tokens.into_iter().map(shown).collect();
     Ok(page(tokens, &list, |token: &Token| token.name.clone()))
@@ -59,8 +58,8 @@ pub(crate) async fn list(State(cluster): State<Arc<Cluster>>, Params(list): Para
     request_body = TokenSpec,
     responses((status = 201, body = NewToken, description = "Its text is shown only now"),
         (status = "default", body = Problem)))]
-pub(crate) async fn create(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn create(
+    Extension(ctx): Extension<Context>,
     Params(manner): Params<Manner>,
     Body(spec): Body<TokenSpec>,
 ) -> Answer {
@@ -93,7 +92,7 @@ pub(crate) async fn create(
         Some(_) => return Err(Failure::invalid("nonce: 32 to 128 characters are taken")),
         None => stor_pki::nonce()?,
     };
-    let pin = cluster.papers.authority().pin();
+    let pin = ctx.cluster().papers.authority().pin();
     let token = AccessToken::of(pin, &spec.name, &nonce);
     let action = Action::AddApiToken(NewApiToken {
         name: spec.name.clone(),
@@ -105,7 +104,7 @@ pub(crate) async fn create(
         tenant: spec.tenant.clone(),
     });
     let step = format!("make token {} with the role {}", spec.name, role.word());
-    change(&cluster, manner, action, step, |_| async {
+    change(&ctx, manner, action, step, |_| async {
         let made = NewToken {
             name: spec.name.clone(),
             role: spec.role,
@@ -121,30 +120,30 @@ pub(crate) async fn create(
 #[utoipa::path(delete, path = "/api/v1/tokens/{token}", operation_id = "tokens_delete", tag = "tokens",
     params(("token" = String, Path), Manner),
     responses((status = 204), (status = "default", body = Problem)))]
-pub(crate) async fn delete(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
 ) -> Answer {
     let step = format!("make token {name} worthless");
     let action = Action::DeleteApiToken { name, expect };
-    change(&cluster, manner, action, step, |_| async { Ok(done()) }).await
+    change(&ctx, manner, action, step, |_| async { Ok(done()) }).await
 }
 
 /// Who changed what, oldest first.
 #[utoipa::path(get, path = "/api/v1/audit", operation_id = "audit_list", tag = "tokens", params(List),
     responses((status = 200, body = Page<Audited>), (status = "default", body = Problem)))]
-pub(crate) async fn audit(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
+pub(super) async fn audit(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
     let after = match list.after.as_str() {
         "" => 0,
         text => text
             .parse()
             .map_err(|_| Failure::invalid("after: expected the number of an entry"))?,
     };
-    let mut look = cluster.look().await?;
-    let rows = api_token::audit(look.rows(), after, list.limit() + 1).await?;
-    let shown = |row: api_token::Audited| Audited {
+    let mut look = ctx.look().await?;
+    let rows = audit::audit(look.rows(), after, list.limit() + 1).await?;
+    let shown = |row: audit::Audited| Audited {
         seq: row.seq,
         time: row.time,
         who: row.who,

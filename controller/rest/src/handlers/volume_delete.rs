@@ -3,10 +3,8 @@
 //! Without force a volume is gone when all its nodes have removed their replicas. With force it is gone at once, its
 //! name is free, and tombstones keep what each node still has to remove.
 
-use std::sync::Arc;
-
+use axum::Extension;
 use axum::Json;
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use stor_api::objects::{Deletion, Page, Tombstone, Volume};
@@ -14,15 +12,16 @@ use stor_api::problem::Problem;
 use stor_api::size;
 use stor_replication::volume_row::Refusal;
 
-use crate::response::{Answer, change, cut, done, plan};
+use super::volumes::show_volume;
 use crate::extract::{At, IfMatch, List, Manner, Params};
 use crate::problem::{Failure, NOT_FOUND};
-use super::volumes::{need, show_volume};
-use stor_cluster::recovery::stale_catalogue;
+use crate::response::{Answer, change, cut, done, plan};
 use stor_catalogue::command::ForcedDelete;
 use stor_catalogue::load;
 use stor_catalogue::{Action, Refused, row};
-use stor_cluster::cluster::{Cluster, Look};
+use stor_cluster::cluster::{Context, Look};
+use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::recovery;
 use stor_cluster::status;
 
 /// Views that moved between looking and proposing before a forced delete is given up.
@@ -34,17 +33,17 @@ const ATTEMPTS: u32 = 8;
     responses((status = 202, body = Volume, description = "Gone once it is not found any more"),
         (status = 200, body = Deletion, description = "Gone, by force"), (status = 204, description = "Gone"),
         (status = "default", body = Problem)))]
-pub(crate) async fn delete(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn delete(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
 ) -> Answer {
     if manner.force {
-        return delete_now(&cluster, name, manner, expect).await;
+        return delete_now(&ctx, name, manner, expect).await;
     }
-    let mut look = cluster.look().await?;
-    let row = need(&mut look, &name).await?;
+    let mut look = ctx.look().await?;
+    let row = need_volume(&mut look, &name).await?;
     let gone = super::recovery::is_gone(&mut look, &row).await?;
     if !gone {
         refuse_behind(&row, &look)?;
@@ -68,9 +67,9 @@ pub(crate) async fn delete(
         return Ok(plan(steps.collect(), Vec::new()));
     }
     drop(look);
-    cluster.propose(action).await??;
+    ctx.propose(action).await??;
     // It may be gone by now.
-    match show_volume(&cluster, &name, StatusCode::ACCEPTED).await {
+    match show_volume(&ctx, &name, StatusCode::ACCEPTED).await {
         Err(failure) if failure.code() == NOT_FOUND => Ok(done()),
         shown => shown.map_err(Failure::after_change),
     }
@@ -82,14 +81,14 @@ pub(crate) async fn delete(
     params(("volume" = String, Path), Manner),
     responses((status = 204, description = "It has snapshots, or its replicas are being removed"),
         (status = "default", body = Problem)))]
-pub(crate) async fn retire(
-    State(cluster): State<Arc<Cluster>>,
+pub(super) async fn retire(
+    Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
 ) -> Answer {
-    let mut look = cluster.look().await?;
-    let row = need(&mut look, &name).await?;
+    let mut look = ctx.look().await?;
+    let row = need_volume(&mut look, &name).await?;
     let gone = super::recovery::is_gone(&mut look, &row).await?;
     if !gone {
         refuse_behind(&row, &look)?;
@@ -107,13 +106,13 @@ pub(crate) async fn retire(
     } else {
         Action::RetireVolume { name, expect }
     };
-    change(&cluster, manner, action, step, async |_| Ok(done())).await
+    change(&ctx, manner, action, step, async |_| Ok(done())).await
 }
 
-async fn delete_now(cluster: &Cluster, name: String, manner: Manner, expect: Option<u64>) -> Answer {
+async fn delete_now(ctx: &Context, name: String, manner: Manner, expect: Option<u64>) -> Answer {
     for _ in 0..ATTEMPTS {
-        let mut look = cluster.look().await?;
-        let row = need(&mut look, &name).await?;
+        let mut look = ctx.look().await?;
+        let row = need_volume(&mut look, &name).await?;
         refuse_behind(&row, &look)?;
         refuse_in_use(&row, &look)?;
         let action = Action::DeleteVolume {
@@ -127,9 +126,9 @@ async fn delete_now(cluster: &Cluster, name: String, manner: Manner, expect: Opt
             return Ok(plan(steps(&row, &look), Vec::new()));
         }
         drop(look);
-        match cluster.propose(action).await? {
+        match ctx.propose(action).await? {
             Ok(_) => {
-                let mut look = cluster.look().await?;
+                let mut look = ctx.look().await?;
                 let left = load::tombstones(look.rows(), None).await?;
                 let deletion = Deletion {
                     name,
@@ -157,7 +156,7 @@ async fn delete_now(cluster: &Cluster, name: String, manner: Manner, expect: Opt
 
 /// What is later than the catalogue is not deleted by it, by force or not.
 fn refuse_behind(row: &row::Volume, look: &Look) -> Result<(), Failure> {
-    match stale_catalogue::in_short(row, &look.seen) {
+    match recovery::in_short(row, &look.seen) {
         Some(why) => Err(Failure::behind(&row.name, &format!("It is known of it: {why}."))),
         None => Ok(()),
     }
@@ -216,8 +215,8 @@ fn steps(row: &row::Volume, look: &Look) -> Vec<String> {
 /// What is left of deleted volumes; with `volume`, of those that had this name.
 #[utoipa::path(get, path = "/api/v1/tombstones", operation_id = "volumes_tombstones", tag = "volumes", params(List),
     responses((status = 200, body = Page<Tombstone>), (status = "default", body = Problem)))]
-pub(crate) async fn tombstones(State(cluster): State<Arc<Cluster>>, Params(list): Params<List>) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn tombstones(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
+    let mut look = ctx.look().await?;
     let rows = load::tombstones(look.rows(), list.node.as_deref()).await?;
     let left = rows
         .iter()

@@ -12,9 +12,9 @@ use stor_raft::HttpResponse;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-use crate::MAX_BODY;
-use crate::server::leader_proxy::unpacked;
+use crate::extract::MAX_BODY;
 use crate::problem::Failure;
+use crate::response::unpacked;
 
 /// Requests handled at the same time; more wait their turn.
 const AT_ONCE: usize = 512;
@@ -142,7 +142,7 @@ impl Room {
 pub(crate) mod tests {
     use super::*;
 
-    pub(in crate) fn impatient() -> Room {
+    pub(crate) fn impatient() -> Room {
         Room {
             patience: Duration::from_millis(1),
             body: Duration::from_millis(1),
@@ -150,7 +150,7 @@ pub(crate) mod tests {
         }
     }
 
-    pub(in crate) fn answer(size: usize) -> HttpResponse {
+    pub(crate) fn answer(size: usize) -> HttpResponse {
         HttpResponse {
             status: 200,
             headers: Vec::new(),

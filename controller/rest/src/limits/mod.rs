@@ -1,5 +1,5 @@
-//! TODO
+//! Limits on what API clients can make a controller hold: requests, bytes, connections and streams.
 
-pub(super) mod admission;
-pub(super) mod per_client;
-pub(super) mod slow_client;
+pub(crate) mod admission;
+pub(crate) mod per_client;
+pub(crate) mod slow_client;

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::response::unpacked;
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use stor_api::objects::CatalogueInfo;
@@ -16,13 +17,13 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tower::ServiceExt;
 
-use crate::auth::authorize::Caller;
-use crate::auth::token_cache::Door;
-use crate::limits::per_client::Guests;
-use crate::metrics::Answers;
-use crate::problem::{Failure, OUTCOME, Outcome};
-use crate::limits::admission::{self, Room};
+use super::response_counts::Answers;
 use super::watch;
+use crate::auth::authenticate::Caller;
+use crate::auth::token_cache::Door;
+use crate::limits::admission::{self, Room};
+use crate::limits::per_client::Guests;
+use crate::problem::{Failure, OUTCOME, Outcome};
 use stor_cluster::cluster::Cluster;
 
 /// A request without an outcome by then fails: long enough for an election and the retry after it. It fails sooner
@@ -67,8 +68,7 @@ impl std::fmt::Debug for Front {
 
 impl Front {
     /// In front of a cluster; what it does is done on `threads`.
-    pub fn new(cluster: Arc<Cluster>, threads: Handle) -> Self {
-        let router = crate::router(Arc::clone(&cluster));
+    pub(crate) fn new(cluster: Arc<Cluster>, router: Router, threads: Handle) -> Self {
         Self {
             cluster,
             router,
@@ -289,28 +289,6 @@ async fn packed(response: Response) -> HttpResponse {
         headers,
         body: body.to_vec(),
     }
-}
-
-pub(crate) fn unpacked(packed: HttpResponse) -> Response {
-    let mut response = Response::new(Body::from(packed.body));
-    *response.status_mut() = u16::try_from(packed.status)
-        .ok()
-        .and_then(|status| StatusCode::from_u16(status).ok())
-        .unwrap_or(StatusCode::BAD_GATEWAY);
-    for header in packed.headers {
-        // The length is that of this response.
-        if header.name == header::CONTENT_LENGTH.as_str() {
-            continue;
-        }
-        // They were headers before.
-        if let (Ok(name), Ok(value)) = (
-            HeaderName::try_from(header.name),
-            HeaderValue::try_from(header.value),
-        ) {
-            response.headers_mut().append(name, value);
-        }
-    }
-    response
 }
 
 /// Takes any request below `/api/v1/`.

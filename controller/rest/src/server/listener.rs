@@ -17,7 +17,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use socket2::{SockRef, TcpKeepalive};
-use stor_api::client::LOCAL_SOCKET;
+use stor_api::LOCAL_SOCKET;
 use stor_pki::Trust;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
@@ -25,9 +25,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::auth::authorize::Peer;
-use crate::limits::slow_client::Brisk;
+use crate::auth::authenticate::Peer;
 use crate::limits::per_client::Guests;
+use crate::limits::slow_client::Brisk;
 
 /// Connections at the same time; a controller needs files for other things, too.
 const MOST: u32 = 4096;

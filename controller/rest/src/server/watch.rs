@@ -14,12 +14,13 @@ use serde::Deserialize;
 use stor_raft::{HttpRequest, HttpResponse};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use crate::auth::authorize::{self, Caller, Need};
-use crate::extract::query;
 use super::leader_proxy::{Front, WATCHERS_OF_ONE};
+use crate::auth::authenticate::Caller;
+use crate::auth::authorize::{self, Need};
+use crate::extract::query;
+use crate::limits::admission::Room;
 use crate::limits::per_client::Guest;
 use crate::problem::Failure;
-use crate::limits::admission::Room;
 use stor_catalogue::api_token::Role;
 use stor_catalogue::load;
 use stor_cluster::status;
@@ -93,7 +94,9 @@ pub(crate) async fn stream(front: Arc<Front>, request: HttpRequest) -> Response 
     };
     if uri.path() == "/api/v1/events" {
         let caller = Caller::of(&request);
-        if let Err(failure) = authorize::admit(&front.cluster, caller.as_ref(), Need::role(Role::Viewer)).await {
+        if let Err(failure) =
+            authorize::admit(&front.cluster, caller.as_ref(), Need::role(Role::Viewer)).await
+        {
             return failure.into_response();
         }
         return match query::<Since>(&uri) {
@@ -113,7 +116,7 @@ pub(crate) async fn stream(front: Arc<Front>, request: HttpRequest) -> Response 
     // What can't be answered can't be watched either. Without a leader the first answer is waited for.
     let first = front.answer(request.clone()).await;
     if first.status != 200 && !is_leaderless(first.status) {
-        return super::leader_proxy::unpacked(first);
+        return crate::response::unpacked(first);
     }
     let mut told = Told::default();
     let first = match told.news(&front.room, first).await {
@@ -278,8 +281,8 @@ fn answers(watch: Watch) -> impl Stream<Item = Result<Event, Infallible>> {
 
 #[cfg(test)]
 mod tests {
-    use crate::limits::admission::tests::{answer, impatient};
     use super::*;
+    use crate::limits::admission::tests::{answer, impatient};
 
     #[tokio::test]
     async fn many_who_watch_what_is_large_share_the_room_of_answers() {

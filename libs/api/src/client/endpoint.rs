@@ -13,9 +13,6 @@ use stor_pki::AccessToken;
 
 use super::{Options, SetupError};
 
-/// The socket of a controller, in its directory.
-pub const LOCAL_SOCKET: &str = "api.sock";
-
 /// A controller that does not take the connection in this time is passed over.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Less than after which a controller closes a connection on which nothing is asked.

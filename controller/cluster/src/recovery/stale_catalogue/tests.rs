@@ -9,15 +9,16 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use crate::recovery::{Adopting, Cannot, adoption};
 use stor_proto::satellite::{EngineStatus, ReplicaStatus, Status, Stored};
 use stor_replication::ids::{Lineage, Milestone};
 use stor_replication::volume_row::{Member, MemberState, VolumeRow};
 use uuid::Uuid;
 
 use super::*;
-use stor_catalogue::command::{Limits, Purpose, VolumeWish};
-use stor_catalogue::row::{Attachment, Place, VolumePhase};
 use crate::observed::Heard;
+use stor_catalogue::command::Purpose;
+use stor_catalogue::row::{Attachment, Place};
 
 const HISTORY: &str = "h1";
 const ID: VolumeId = VolumeId(Uuid::from_u128(1));
@@ -56,7 +57,17 @@ fn volume() -> Volume {
         replaces: None,
     };
     Volume {
-        row: VolumeRow {
+        places: [(ReplicaId(0), place()), (ReplicaId(1), place())].into(),
+        attachment: Some(Attachment {
+            transport: "socket".into(),
+            read_only: false,
+            purpose: Purpose::User,
+            detaching: false,
+            shared: false,
+            number: 0,
+        }),
+        doubt: true,
+        ..crate::tests::volume_of(VolumeRow {
             volume: ID,
             size: 8192,
             revision: 9,
@@ -67,33 +78,7 @@ fn volume() -> Volume {
             lineage: Lineage(Uuid::from_u128(2)),
             min_in_sync: 1,
             replicas: [(ReplicaId(0), member("s1")), (ReplicaId(1), member("s2"))].into(),
-        },
-        name: "db1".into(),
-        phase: VolumePhase::Available,
-        wish: VolumeWish {
-            size: 8192,
-            ..VolumeWish::default()
-        },
-        created: String::new(),
-        places: [(ReplicaId(0), place()), (ReplicaId(1), place())].into(),
-        attachment: Some(Attachment {
-            transport: "socket".into(),
-            read_only: false,
-            purpose: Purpose::User,
-            detaching: false,
-            shared: false,
-            number: 0,
-        }),
-        guests: BTreeMap::new(),
-        cut_off: BTreeMap::new(),
-        doubt: true,
-        grow_to: None,
-        scrub: None,
-        blank: false,
-        retired: false,
-        goes_back: false,
-        properties: BTreeMap::new(),
-        limits: Limits::default(),
+        })
     }
 }
 

@@ -5,22 +5,22 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use stor_api::objects::{ReplicaState, Volume};
 use stor_api::problem::Problem;
 
+use crate::extract::{Nothing, Params};
+use crate::problem::Failure;
 use crate::response::Answer;
-use super::extract::{Nothing, Params};
 use crate::server::leader_proxy::Front;
-use super::problem::Failure;
 use stor_catalogue::load::{self, Which};
-use stor_cluster::cluster::{Cluster, Trouble, may_see};
+use stor_cluster::cluster::{Context, Trouble};
 use stor_cluster::status;
 
 /// As long the open ones are the same for everybody.
@@ -137,36 +137,6 @@ const OF_VOLUME: [Metric; 15] = [
         "How long writes were held for a snapshot at most, since its engine started.",
     ),
 ];
-
-/// How many answers there were, by class of their status.
-#[derive(Debug, Default)]
-pub(super) struct Answers {
-    good: AtomicU64,
-    refused: AtomicU64,
-    failed: AtomicU64,
-}
-
-impl Answers {
-    pub(super) fn count(&self, status: StatusCode) {
-        let class = if status.is_server_error() {
-            &self.failed
-        } else if status.is_client_error() {
-            &self.refused
-        } else {
-            &self.good
-        };
-        class.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn counts(&self) -> [(&'static str, u64); 3] {
-        let load = |class: &AtomicU64| class.load(Ordering::Relaxed);
-        [
-            ("2xx", load(&self.good)),
-            ("4xx", load(&self.refused)),
-            ("5xx", load(&self.failed)),
-        ]
-    }
-}
 
 /// Lines by metric, as the format wants them.
 #[derive(Default)]
@@ -294,10 +264,10 @@ fn still_to_copy(volume: &Volume) -> u64 {
 #[utoipa::path(get, path = "/api/v1/metrics", operation_id = "volumes_metrics", tag = "volumes",
     responses((status = 200, body = String, content_type = "text/plain"),
         (status = "default", body = Problem)))]
-pub(super) async fn of_volumes(State(cluster): State<Arc<Cluster>>, _: Params<Nothing>) -> Answer {
-    let mut look = cluster.look().await?;
+pub(super) async fn of_volumes(Extension(ctx): Extension<Context>, _: Params<Nothing>) -> Answer {
+    let mut look = ctx.look().await?;
     let mut rows = load::volumes_which(look.rows(), Which::All).await?;
-    rows.retain(|row| may_see(row.wish.tenant.as_ref()));
+    rows.retain(|row| look.may_see(row.wish.tenant.as_ref()));
     let mut page = Page::default();
     for row in &rows {
         let volume = status::volume(row, &look.seen);

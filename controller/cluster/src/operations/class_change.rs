@@ -1,54 +1,48 @@
-//! A volume follows another class: its rules first, then its replicas, one command each. Whoever asks again goes on with what is
-//! left.
+//! Changes the class of a volume: first its rules, then its replicas, one command each. A repeated request
+//! continues with what is left.
 
-use axum::http::StatusCode;
+use stor_catalogue::{Action, Outcome, load, row};
 
-use crate::response::{Answer, plan};
-use crate::extract::Manner;
-use crate::problem::Failure;
+use super::lookup::need_volume;
+use super::placing::{inventory, no_placement};
 use super::replicas::refuse_loss;
-use super::volumes::{NO_PLACEMENT, min_in_sync, need, planner_nodes, reasons, show_volume, verdicts};
-use stor_catalogue::{Action, Refused, load, row};
-use stor_cluster::cluster::Cluster;
-use stor_cluster::placement::{self as planner, Step};
+use super::volume_create::min_in_sync;
+use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, contended, plan, propose_placed};
+use crate::cluster::Context;
+use crate::placement::{self, Step};
 
-/// Placements that others overtook before one is given up.
-const ATTEMPTS: u32 = 8;
-
-pub(crate) async fn reclass(
-    cluster: &Cluster,
+pub(super) async fn change_class(
+    ctx: &Context,
     name: &str,
-    manner: Manner,
-    mut expect: Option<u64>,
     class: &str,
-) -> Answer {
-    for _ in 0..ATTEMPTS {
-        let mut look = cluster.look().await?;
-        let volume = need(&mut look, name).await?;
+    mut expect: Option<u64>,
+    options: Options,
+) -> Result<Done> {
+    for _ in 0..MAX_ATTEMPTS {
+        let mut look = ctx.look().await?;
+        let volume = need_volume(&mut look, name).await?;
         let found = load::class(look.rows(), class).await?;
         let rules = found
-            .ok_or_else(|| Failure::not_found(format!("class {class}")))?
+            .ok_or_else(|| OperationError::NotFound(format!("class {class}")))?
             .wish;
         let least = min_in_sync(volume.wish.min_in_sync, usize::from(rules.replicas))?;
         let wanted = row::Volume {
             wish: volume.wish.of_class(class),
             ..volume.clone()
         };
-        let nodes = planner_nodes(&mut look).await?;
+        let nodes = inventory(&mut look).await?;
         // Nothing is begun that can't be ended.
-        let steps = planner::follow(&wanted, &rules, &nodes).map_err(|refusal| {
+        let steps = placement::follow(&wanted, &rules, &nodes).map_err(|refusal| {
             let title = format!("volume {name} can't follow class {class}: there is no place for a replica");
-            Failure::new(StatusCode::UNPROCESSABLE_ENTITY, NO_PLACEMENT, title)
-                .because(reasons(&refusal.verdicts))
-                .remedy("add or bring back a node or pool that satisfies the rules of the class")
-                .placement(verdicts(refusal.verdicts))
+            let remedy = "add or bring back a node or pool that satisfies the rules of the class";
+            no_placement(&look, title, remedy, refusal.verdicts)
         })?;
         let too_many = steps.iter().filter_map(|step| match step {
             Step::Leave(replica) => Some(*replica),
             Step::Place(..) => None,
         });
         let too_many: Vec<_> = too_many.collect();
-        if !manner.force {
+        if !options.force {
             refuse_loss(&volume, &too_many, &look)?;
         }
         let change = Action::ReclassVolume {
@@ -56,9 +50,9 @@ pub(crate) async fn reclass(
             expect: expect.take(),
             class: class.to_owned(),
         };
-        if manner.dry_run {
+        if options.dry_run {
             look.check(&change).await??;
-            return Ok(plan(told(&volume, class, &steps), Vec::new()));
+            return Ok(Done::Planned(plan(told(&volume, class, &steps))));
         }
         drop(look);
         let mut actions = vec![change];
@@ -80,21 +74,18 @@ pub(crate) async fn reclass(
             },
             Step::Leave(replica) => Action::LeaveReplica { volume: of, replica },
         }));
-        if all(cluster, actions).await? {
-            return show_volume(cluster, name, StatusCode::ACCEPTED).await;
+        if all(ctx, actions).await? {
+            return Ok(Done::Applied(Outcome::Changed));
         }
     }
-    let why = "other volumes were placed at the same time, again and again".into();
-    Err(Refused::PlacementStale { why }.into())
+    Err(contended())
 }
 
 /// Proposes one after the other; `false`: what one presumed is not so any more.
-async fn all(cluster: &Cluster, actions: Vec<Action>) -> Result<bool, Failure> {
+async fn all(ctx: &Context, actions: Vec<Action>) -> Result<bool> {
     for action in actions {
-        match cluster.propose(action).await? {
-            Ok(_) => {}
-            Err(Refused::PlacementStale { .. }) => return Ok(false),
-            Err(refused) => return Err(refused.into()),
+        if propose_placed(ctx, action).await?.is_none() {
+            return Ok(false);
         }
     }
     Ok(true)

@@ -1,0 +1,272 @@
+//! An in-memory catalogue and builders for common commands. The tests of `stor-cluster` include this file too.
+
+use std::collections::BTreeMap;
+
+use sqlx::{Connection, SqliteConnection};
+use stor_catalogue::command::*;
+use stor_catalogue::row::{self, VolumePhase};
+use stor_catalogue::{MIGRATOR, Outcome, Reply, apply, check, load};
+use stor_replication::ids::{ConfigSeq, Epoch, Lineage, ReplicaId, SnapshotId, View, VolumeId};
+use stor_replication::volume_row::Change;
+use uuid::Uuid;
+
+use super::dump::{dump, nothing};
+
+pub(crate) const GIB: u64 = 1 << 30;
+
+pub(crate) struct Catalogue {
+    pub(crate) conn: SqliteConnection,
+    pub(crate) index: u64,
+    pub(crate) log: Vec<Command>,
+}
+
+impl Catalogue {
+    pub(crate) async fn new() -> Self {
+        let mut conn = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        MIGRATOR.run(&mut conn).await.unwrap();
+        Self {
+            conn,
+            index: 0,
+            log: Vec::new(),
+        }
+    }
+
+    pub(crate) async fn run(&mut self, action: Action) -> Reply {
+        // A dry run tells the same, as far as done and refused go, and leaves no trace.
+        let before = dump(&mut self.conn, nothing).await;
+        let dry = check(&mut self.conn, &action, None).await.unwrap();
+        assert_eq!(before, dump(&mut self.conn, nothing).await, "a dry run wrote");
+        self.index += 1;
+        let command = Command {
+            at: format!("2026-01-01T00:00:{:02}Z", self.index % 60),
+            by: None,
+            action,
+        };
+        let reply = apply(&mut self.conn, self.index, &command).await.unwrap();
+        match (&dry, &reply) {
+            (Ok(_), Ok(_)) => {}
+            (Err(dry), Err(reply)) => assert_eq!(dry, reply),
+            (dry, reply) => panic!("the dry run said {dry:?}, applying {reply:?}"),
+        }
+        if reply.is_err() {
+            assert_eq!(
+                before,
+                dump(&mut self.conn, nothing).await,
+                "a refused command wrote"
+            );
+        }
+        self.log.push(command);
+        reply
+    }
+
+    pub(crate) async fn volume(&mut self, name: &str) -> row::Volume {
+        load::volume_named(&mut self.conn, name).await.unwrap().unwrap()
+    }
+
+    pub(crate) async fn desired(&mut self, node: &str) -> u64 {
+        load::node(&mut self.conn, node).await.unwrap().unwrap().desired
+    }
+}
+
+pub(crate) fn node(name: &str, kind: NodeKind) -> Action {
+    Action::RegisterNode(NodeWish {
+        name: name.into(),
+        address: "10.0.0.1".into(),
+        kind,
+        properties: BTreeMap::from([("zone".into(), "a".into())]),
+        tenant: None,
+    })
+}
+
+pub(crate) fn pool_wish(node: &str) -> PoolWish {
+    PoolWish {
+        name: "sp01".into(),
+        node: node.into(),
+        kind: PoolKind::File,
+        dir: format!("/pools/{node}"),
+        devices: Vec::new(),
+        adopt: false,
+        tags: vec!["nvme".into()],
+        overprovision_milli: 20_000,
+    }
+}
+
+pub(crate) fn wish(size: u64) -> VolumeWish {
+    VolumeWish {
+        size,
+        replicas: Some(2),
+        ..VolumeWish::default()
+    }
+}
+
+pub(crate) fn id(n: u128) -> VolumeId {
+    VolumeId(Uuid::from_u128(n))
+}
+
+/// Volume n, `v<n>`, on s1 and s2, whose pools were created by entries 4 and 5.
+pub(crate) fn volume(n: u128) -> NewVolume {
+    let placement = |node: &str, pool_revision| Placement {
+        node: node.into(),
+        pool: "sp01".into(),
+        pool_revision,
+        promise_limit: 100 * GIB,
+    };
+    NewVolume {
+        id: id(n),
+        name: format!("v{n}"),
+        lineage: Lineage(Uuid::from_u128(1000 + n)),
+        wish: wish(10 * GIB),
+        min_in_sync: 1,
+        placements: vec![placement("s1", 4), placement("s2", 5)],
+    }
+}
+
+pub(crate) fn attach(n: u128, node: &str, epoch: u64) -> Attach {
+    Attach {
+        volume: id(n),
+        node: node.into(),
+        expect: Epoch(epoch),
+        force: false,
+        transport: "socket".into(),
+        read_only: false,
+        purpose: Purpose::User,
+        formats: false,
+        shared: false,
+        most_volumes: None,
+    }
+}
+
+pub(crate) fn observed(node: &str, n: u128, replica: u32) -> Action {
+    Action::ReplicasObserved {
+        node: node.into(),
+        ready: vec![(id(n), ReplicaId(replica))],
+        gone: Vec::new(),
+    }
+}
+
+pub(crate) fn gone(node: &str, n: u128, replica: u32) -> Action {
+    Action::ReplicasObserved {
+        node: node.into(),
+        ready: Vec::new(),
+        gone: vec![(id(n), ReplicaId(replica))],
+    }
+}
+
+pub(crate) fn change(n: u128, change: Change, caller: &str) -> Action {
+    Action::ChangeView {
+        volume: id(n),
+        change,
+        caller: caller.into(),
+    }
+}
+
+pub(crate) fn row(reply: Reply) -> stor_replication::volume_row::VolumeRow {
+    match reply {
+        Ok(Outcome::Row(row)) => *row,
+        other => panic!("expected a row, got {other:?}"),
+    }
+}
+
+/// Two storage nodes with pools and a diskless one.
+pub(crate) async fn cluster() -> Catalogue {
+    let mut c = Catalogue::new().await;
+    for (name, kind) in [
+        ("s1", NodeKind::Storage),
+        ("s2", NodeKind::Storage),
+        ("k1", NodeKind::Diskless),
+    ] {
+        assert_eq!(c.run(node(name, kind)).await, Ok(Outcome::Created));
+    }
+    for name in ["s1", "s2"] {
+        assert_eq!(
+            c.run(Action::CreatePool(pool_wish(name))).await,
+            Ok(Outcome::Created)
+        );
+    }
+    c
+}
+
+/// The same with volume v1, available.
+pub(crate) async fn with_volume() -> Catalogue {
+    let mut c = cluster().await;
+    assert_eq!(c.run(Action::CreateVolume(volume(1))).await, Ok(Outcome::Created));
+    c.run(observed("s1", 1, 0)).await.unwrap();
+    c.run(observed("s2", 1, 1)).await.unwrap();
+    assert_eq!(c.volume("v1").await.phase, VolumePhase::Available);
+    c
+}
+
+pub(crate) fn snap(n: u128) -> SnapshotId {
+    SnapshotId(Uuid::from_u128(500 + n))
+}
+
+/// Snapshot n of volume v<n>, for each of `volumes`, as one batch.
+pub(crate) fn ask(batch: u128, name: &str, volumes: &[u128]) -> Action {
+    Action::CreateSnapshots {
+        batch: Uuid::from_u128(batch),
+        snapshots: volumes
+            .iter()
+            .map(|n| NewSnapshot {
+                id: SnapshotId(Uuid::from_u128(500 + 10 * batch + n)),
+                volume: format!("v{n}"),
+                name: name.into(),
+            })
+            .collect(),
+    }
+}
+
+pub(crate) fn of(batch: u128, n: u128) -> SnapshotId {
+    snap(10 * batch + n)
+}
+
+pub(crate) fn ready(id: SnapshotId, n: u128, expect: View) -> Action {
+    let change = Change::SnapshotReady {
+        expect,
+        snapshot: id,
+        members: vec![ReplicaId(0), ReplicaId(1)],
+        copying: Vec::new(),
+    };
+    change_of(n, change)
+}
+
+pub(crate) fn change_of(n: u128, change: Change) -> Action {
+    self::change(n, change, "k1")
+}
+
+/// Volume v1, attached on k1 under epoch 1.
+pub(crate) async fn attached() -> Catalogue {
+    let mut c = with_volume().await;
+    row(c.run(Action::Attach(attach(1, "k1", 0))).await);
+    c
+}
+
+pub(crate) fn view() -> View {
+    View {
+        epoch: Epoch(1),
+        config: ConfigSeq(0),
+    }
+}
+
+/// The same with snapshot v1@a, ready, and v1 detached.
+pub(crate) async fn with_snapshot() -> Catalogue {
+    let mut c = attached().await;
+    assert_eq!(c.run(ask(1, "a", &[1])).await, Ok(Outcome::Created));
+    row(c.run(ready(of(1, 1), 1, view())).await);
+    let detach = Change::Detach {
+        expect: Epoch(1),
+        clean: true,
+    };
+    row(c.run(change_of(1, detach)).await);
+    c
+}
+
+pub(crate) fn back(expect: u64, lineage: u128, copies: &[u32]) -> Action {
+    Action::RollBack(RollBack {
+        volume: id(1),
+        snapshot: of(1, 1),
+        expect: Epoch(expect),
+        lineage: Lineage(Uuid::from_u128(lineage)),
+        copies: copies.iter().copied().map(ReplicaId).collect(),
+        keeps: true,
+    })
+}

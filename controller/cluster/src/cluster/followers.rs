@@ -1,0 +1,20 @@
+//! The progress of the other controllers in a CA rotation, as the leader last heard it.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use stor_raft::MemberInfo;
+
+/// What is known of the other controllers, by their Raft ids: a digest of what each shows and believes.
+#[derive(Debug, Default)]
+pub struct Followers(Mutex<BTreeMap<u64, String>>);
+
+impl Followers {
+    pub(crate) fn get(&self, member: &MemberInfo) -> Option<String> {
+        self.lock().get(&member.peer.id).cloned()
+    }
+
+    pub(crate) fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,80 @@
+//! Operations that take more than one catalogue command or need a placement.
+//!
+//! Each reads the catalogue, drafts commands and proposes them, or only describes them in a dry run. A placement
+//! can be stale by the time it is applied; the operation then starts over, a limited number of times.
+//! Nothing here knows HTTP: REST handlers and reconcilers call the same functions.
+
+mod class_change;
+mod error;
+pub mod lookup;
+mod placing;
+pub mod replicas;
+pub mod restore;
+pub mod volume_create;
+pub mod volume_update;
+
+use futures_util::future::BoxFuture;
+use stor_api::objects::Plan;
+use stor_catalogue::{Action, Outcome, Refused};
+
+pub use error::{Explanation, OperationError};
+
+use crate::cluster::{Context, Look};
+
+/// How often an operation starts over because its placement was stale.
+const MAX_ATTEMPTS: u32 = 8;
+
+/// The result of a step of an operation.
+pub type Result<T> = std::result::Result<T, OperationError>;
+
+/// An operation in progress. It is boxed so that it is compiled here, and not again in each crate that awaits it.
+pub type Running<'a> = BoxFuture<'a, Result<Done>>;
+
+/// How an operation ended.
+#[derive(Debug)]
+pub enum Done {
+    /// A dry run: what the operation would do.
+    Planned(Plan),
+    /// The change is committed.
+    Applied(Outcome),
+}
+
+/// How to run an operation.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// Only describe the change.
+    pub dry_run: bool,
+    /// Skip the checks that protect against data loss.
+    pub force: bool,
+}
+
+/// A plan without a placement.
+fn plan(steps: Vec<String>) -> Plan {
+    Plan {
+        steps,
+        placement: Vec::new(),
+    }
+}
+
+/// Checks `action` and returns `plan`, without its steps if the action would change nothing.
+async fn preview(look: &mut Look, action: &Action, mut plan: Plan) -> Result<Done> {
+    if look.check(action).await?? == Outcome::Unchanged {
+        plan.steps.clear();
+    }
+    Ok(Done::Planned(plan))
+}
+
+/// Proposes `action`. Returns `None` if its placement was stale.
+async fn propose_placed(ctx: &Context, action: Action) -> Result<Option<Outcome>> {
+    match ctx.propose(action).await? {
+        Ok(outcome) => Ok(Some(outcome)),
+        Err(Refused::PlacementStale { .. }) => Ok(None),
+        Err(refused) => Err(refused.into()),
+    }
+}
+
+/// The error after [`MAX_ATTEMPTS`] stale placements.
+fn contended() -> OperationError {
+    let why = "other volumes were placed at the same time, again and again".into();
+    Refused::PlacementStale { why }.into()
+}

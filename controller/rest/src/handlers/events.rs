@@ -1,0 +1,45 @@
+//! The event log.
+
+use axum::response::IntoResponse;
+use axum::{Extension, Json};
+use serde::Deserialize;
+use stor_api::objects::{Event, Page};
+use stor_api::problem::Problem;
+use stor_catalogue::load;
+use stor_cluster::cluster::Context;
+use stor_cluster::status;
+
+use crate::extract::Params;
+use crate::response::Answer;
+
+/// Events of a page, unless the caller wants another number.
+const EVENTS: u64 = 500;
+
+/// Which events.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct After {
+    /// Only those with a higher number.
+    #[serde(default)]
+    #[param(required = false)]
+    after: u64,
+    /// At most this many, up to 1000.
+    #[serde(default, deserialize_with = "crate::extract::limit")]
+    #[param(value_type = u64, minimum = 1, maximum = 1000, required = false)]
+    limit: Option<u64>,
+}
+
+/// Events, oldest first; `?watch=1` streams them as they happen (server-sent events). The newest 10,000 are kept.
+#[utoipa::path(get, path = "/api/v1/events", operation_id = "controllers_events", tag = "cluster", params(After),
+    responses((status = 200, body = Page<Event>), (status = "default", body = Problem)))]
+pub(super) async fn events(Extension(ctx): Extension<Context>, Params(query): Params<After>) -> Answer {
+    let limit = query.limit.unwrap_or(EVENTS);
+    let mut look = ctx.look().await?;
+    let rows = load::events(look.rows(), query.after, limit + 1).await?;
+    let mut items: Vec<Event> = rows.iter().map(status::event).collect();
+    let more = items.len() as u64 > limit;
+    items.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
+    let next = items.last().filter(|_| more).map(|event| event.seq.to_string());
+    Ok(Json(Page { items, next }).into_response())
+}
