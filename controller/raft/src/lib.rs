@@ -16,23 +16,22 @@
 //! Members show each other a certificate of the cluster ([`stor_pki`]); nobody else is listened to.
 //! Does not do: tenancy, any knowledge of what the commands mean.
 
+mod wire;
+mod service;
+mod forward;
 mod application;
 mod applied_state;
 mod database;
 mod directory;
-mod leadership;
-mod leadership_check;
 mod log;
 mod membership;
 mod network;
 mod node;
 mod options;
 mod peer;
-mod propose;
 mod replay;
 mod restore;
 mod snapshot;
-mod startup;
 mod state_machine;
 mod storage_error;
 mod type_config;
@@ -42,18 +41,18 @@ mod storage_suite;
 
 pub use application::Application;
 pub use directory::DirectoryError;
-pub use leadership::Leadership;
+pub use node::leadership::Leadership;
 pub use membership::join::{JoinError, join};
 pub use membership::{MemberInfo, MembershipError};
 pub use network::channel::LARGEST_ANSWER;
-pub use network::forward::ForwardError;
+pub use forward::ForwardError;
 pub use network::peer_probe::{Listening, who_listens};
-pub use network::service::PeerHandler;
+pub use service::PeerHandler;
 pub use node::{InitializeError, Node, ServeError};
 pub use options::{Options, Timing};
 pub use peer::PeerInfo;
-pub use propose::ProposeError;
+pub use node::propose::ProposeError;
 pub use replay::{ReplayError, install_copy, prepare, replay};
 pub use restore::{Origin, RestoreError, discard, examine, restore};
-pub use startup::OpenError;
+pub use node::startup::OpenError;
 pub use stor_proto::peer::{Header, HttpRequest, HttpResponse};

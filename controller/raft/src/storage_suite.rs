@@ -14,7 +14,7 @@ use crate::database::{self, CATALOGUE};
 use crate::log::LogStore;
 use crate::log::file;
 use crate::snapshot::Shelf;
-use crate::startup::start_log;
+use crate::node::startup::start_log;
 use crate::state_machine::Machine;
 use crate::type_config::TypeConfig;
 

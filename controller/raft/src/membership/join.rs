@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::PeerInfo;
 use crate::network::channel::{Channels, never_sent};
-use crate::network::wire;
+use crate::wire;
 
 /// The whole of it; a big snapshot outlasts one attempt of the leader.
 const DEADLINE: Duration = Duration::from_mins(3);

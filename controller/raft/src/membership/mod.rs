@@ -13,7 +13,7 @@ use openraft::{ChangeMembers, Instant as _};
 use tokio::time::Instant;
 
 use crate::peer::Seat;
-use crate::propose::Route;
+use crate::node::propose::Route;
 use crate::type_config::TypeConfig;
 use crate::{Application, Node, PeerInfo};
 

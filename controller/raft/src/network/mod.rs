@@ -1,10 +1,7 @@
 //! openraft's calls to another member.
 
 pub(super) mod channel;
-pub(super) mod forward;
 pub(super) mod peer_probe;
-pub(super) mod service;
-pub(super) mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -204,14 +201,14 @@ impl RaftNetworkV2<TypeConfig> for Member {
         } else {
             option.soft_ttl().max(APPEND_MIN)
         };
-        let request = wire::put_append(self.to.clone(), rpc).map_err(|error| NetworkError::new(&error))?;
+        let request = crate::wire::put_append(self.to.clone(), rpc).map_err(|error| NetworkError::new(&error))?;
         let mut client = self.client()?;
         let reply = tokio::time::timeout(timeout, client.append(request))
             .await
             .map_err(|_| self.timeout(RPCTypes::AppendEntries, timeout))?
             .map_err(|status| failed(&status))?;
         self.contacts.heard(self.to.id);
-        let reply = wire::take_append_reply(reply.into_inner()).map_err(|error| NetworkError::new(&error))?;
+        let reply = crate::wire::take_append_reply(reply.into_inner()).map_err(|error| NetworkError::new(&error))?;
         self.check_progress(vote, previous, last, &reply)
             .map_err(|error| Unreachable::new(&error))?;
         Ok(reply)

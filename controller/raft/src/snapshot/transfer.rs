@@ -16,7 +16,7 @@ use tonic::{Status, Streaming};
 
 use crate::database::{self, DatabaseError};
 use crate::directory::sync_directory;
-use crate::network::wire;
+use crate::wire;
 use crate::snapshot::{SnapshotFile, describe, remove_draft};
 use crate::type_config::{Snapshot, SnapshotMeta, Vote};
 

@@ -16,8 +16,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::membership::MembershipError;
 use crate::network::channel::{ANSWER, MESSAGE};
-use crate::network::forward::NOT_LEADER;
-use crate::network::wire;
+use crate::forward::NOT_LEADER;
+use crate::wire;
 use crate::snapshot::transfer;
 use crate::type_config::{TypeConfig, Vote};
 use crate::{Application, Node, PeerInfo};

@@ -1,5 +1,10 @@
 //! A member of the cluster: its storage, its Raft, its server.
 
+pub(super) mod startup;
+pub(super) mod propose;
+pub(super) mod leadership_check;
+pub(super) mod leadership;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -18,18 +23,19 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 
 use crate::directory::Directory;
-use crate::leadership_check::Rounds;
+use crate::node::leadership_check::Rounds;
 use crate::log::file;
 use crate::membership::liveness::Contacts;
 use crate::network::Network;
 use crate::network::channel::Channels;
-use crate::network::service::PeerService;
+use crate::service::PeerService;
 use crate::peer::Seat;
 use crate::snapshot::{Shelf, copy_database};
-use crate::startup::{check_positions, open_catalogue, readers, start_log};
+use crate::node::startup::{check_positions, open_catalogue, readers, start_log};
 use crate::state_machine::Machine;
 use crate::type_config::TypeConfig;
-use crate::{Application, Leadership, OpenError, Options, PeerHandler, PeerInfo, leadership};
+use crate::{Application, Leadership, OpenError, Options, PeerHandler, PeerInfo};
+use crate::node::leadership;
 
 /// The wait for tasks and transactions under way when the node stops.
 const STOP: Duration = Duration::from_secs(10);
