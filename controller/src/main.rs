@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use stor_api::name;
-use stor_cluster::policy::Policy;
+use stor_cluster::policy::{Policy, Timeouts};
 use stor_controller::restore;
 use stor_controller::server::{self, Running};
 use stor_controller::settings::{Before, Settings, Wanted};
@@ -143,12 +143,13 @@ impl Commands {
         if let Self::Init { who, .. } | Self::Join { who, .. } = self {
             who.wanted()?.addresses()?;
         }
+        timeouts()?;
         slowness().map(drop)
     }
 }
 
 impl Tending {
-    fn policy(&self) -> Policy {
+    fn policy(&self, timeouts: Timeouts) -> Policy {
         Policy {
             replace_after: (self.replace_after > 0)
                 .then(|| Duration::from_secs(self.replace_after.saturating_mul(60))),
@@ -156,6 +157,7 @@ impl Tending {
             scrub_days: self.scrub_days,
             scrub_rate: u64::from(self.scrub_rate) << 20,
             plain_data: self.plain_data,
+            timeouts,
         }
     }
 }
@@ -259,8 +261,24 @@ fn slowness() -> anyhow::Result<u32> {
     Ok(times.get())
 }
 
+/// For tests only: overrides of the control-plane timeouts, in the format of [`Timeouts::parse`].
+const TEST_TIMEOUTS: &str = "STOR_TEST_TIMEOUTS";
+
+fn timeouts() -> anyhow::Result<Timeouts> {
+    let Some(text) = std::env::var_os(TEST_TIMEOUTS) else {
+        return Ok(Timeouts::default());
+    };
+    text.to_str().and_then(Timeouts::parse).with_context(|| {
+        format!(
+            "{TEST_TIMEOUTS} must be NAME=SECONDS,... with the names failed-clone-retention and resync-backoff, not {}",
+            text.display()
+        )
+    })
+}
+
 async fn execute(command: Commands) -> anyhow::Result<()> {
     let timing = Timing::default().slowed(slowness()?);
+    let timeouts = timeouts()?;
     match command {
         Commands::Init {
             place,
@@ -294,7 +312,7 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
                     settings
                 }
             };
-            settings.policy = tending.policy();
+            settings.policy = tending.policy(timeouts);
             settings.api_plain = serving.api_plain;
             if run {
                 serve(server::start(&place.dir, &settings, timing).await?).await?;
@@ -320,7 +338,7 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
             let wanted = who.wanted()?;
             let before = Before::look(&place.dir);
             let mut settings = Settings::begin(&place.dir, wanted)?;
-            settings.policy = tending.policy();
+            settings.policy = tending.policy(timeouts);
             settings.api_plain = serving.api_plain;
             let running = match server::join(&place.dir, settings, &seed, &token, timing).await {
                 Err(error) if error.nobody_heard() => {
@@ -344,7 +362,7 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
             tending,
         } => {
             let mut settings = Settings::load(&place.dir)?;
-            settings.policy = tending.policy();
+            settings.policy = tending.policy(timeouts);
             settings.api_plain = serving.api_plain;
             settings.peer_listen = peer_listen.unwrap_or(settings.peer_listen);
             settings.api_listen = api_listen.unwrap_or(settings.api_listen);

@@ -2,18 +2,16 @@
 //! needs it no more, it goes. What can't be made is undone, and the reason stays to be seen for a while.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::operations::{OperationError, restore};
 use stor_replication::ids::SnapshotId;
 
 use crate::cluster::{Cluster, Trouble};
+use crate::policy::Timeouts;
 use stor_catalogue::command::CloneWish;
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotPhase, Which};
 use stor_catalogue::{Action, Refused};
-
-/// How long one that failed is shown.
-const SHOWN: Duration = Duration::from_mins(1);
 
 /// What the leader remembers between passes: since when it knows of those that failed. A new leader waits anew.
 #[derive(Debug, Default)]
@@ -22,6 +20,12 @@ pub(super) struct Clones {
 }
 
 impl Clones {
+    /// Whether a failed clone has been shown long enough. The first call for a clone starts its retention time.
+    fn is_expired(&mut self, id: SnapshotId, timeouts: Timeouts, now: Instant) -> bool {
+        let since = *self.failed.entry(id).or_insert(now);
+        now.duration_since(since) >= timeouts.failed_clone_retention
+    }
+
     /// Goes on with each as far as it can.
     pub(super) async fn tend(&mut self, cluster: &Cluster) -> Result<(), Trouble> {
         let mut look = cluster.look_local().await?;
@@ -34,8 +38,7 @@ impl Clones {
                 // Refused while a replica is still being made of it.
                 (_, SnapshotPhase::Ready) => remove(cluster, &one).await?,
                 _ => {
-                    let since = *self.failed.entry(one.id).or_insert_with(Instant::now);
-                    if since.elapsed() >= SHOWN {
+                    if self.is_expired(one.id, cluster.policy.timeouts, Instant::now()) {
                         remove(cluster, &one).await?;
                     }
                 }
@@ -77,5 +80,21 @@ async fn remove(cluster: &Cluster, one: &Snapshot) -> Result<(), Trouble> {
 fn told(one: &Snapshot, reply: Result<stor_catalogue::Outcome, Refused>) {
     if let Err(refused) = reply {
         tracing::debug!(snapshot = %one.id, %refused, "a clone is gone on with later");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_failed_clone_is_shown_for_a_minute() {
+        let (mut clones, start) = (Clones::default(), Instant::now());
+        let id = SnapshotId(uuid::Uuid::from_u128(1));
+        let expired = [0, 59, 60]
+            .map(|seconds| clones.is_expired(id, Timeouts::default(), start + Duration::from_secs(seconds)));
+        assert_eq!(expired, [false, false, true]);
     }
 }

@@ -16,6 +16,7 @@ use stor_replication::volume_row::{Member, MemberState};
 
 use super::pending_changes::are_there;
 use crate::observed::Observations;
+use crate::policy::Timeouts;
 use stor_catalogue::Action;
 use stor_catalogue::command::{Attach, Purpose};
 use stor_catalogue::row::{Volume, VolumePhase};
@@ -24,8 +25,6 @@ use stor_catalogue::snapshot::MOST_AT_ONCE;
 
 /// A need must last this long: a user who detaches here and attaches there comes first.
 const DELAY: Duration = Duration::from_secs(2);
-/// Pause after a healing that left something unhealed; doubles each time.
-const FIRST_PAUSE: Duration = Duration::from_secs(10);
 /// The longest pause.
 const LONGEST_PAUSE: Duration = Duration::from_mins(10);
 /// An engine that has served this long and copies nothing has nothing to copy.
@@ -36,6 +35,7 @@ const PER_NODE: usize = 4;
 /// What the leader remembers between passes. Losing it costs some seconds.
 #[derive(Debug, Default)]
 pub(super) struct Healing {
+    timeouts: Timeouts,
     needs: BTreeMap<VolumeId, Need>,
     quiet: BTreeMap<VolumeId, Quiet>,
     /// Nodes taken for lost: their replicas are not waited for.
@@ -69,6 +69,13 @@ struct Quiet {
 }
 
 impl Healing {
+    pub(super) fn new(timeouts: Timeouts) -> Self {
+        Self {
+            timeouts,
+            ..Self::default()
+        }
+    }
+
     /// Volumes of which a snapshot is to be made: a detached one gets an engine for it at once, which stays until it
     /// is made.
     pub(super) fn wait_for(&mut self, snapping: BTreeSet<VolumeId>) {
@@ -145,7 +152,7 @@ impl Healing {
             };
             let need = self.needs.entry(volume.row.volume).or_insert(Need {
                 start: if fences { now } else { now + DELAY },
-                pause: FIRST_PAUSE,
+                pause: self.timeouts.resync_backoff,
                 attempted: false,
             });
             if need.attempted {
@@ -199,7 +206,7 @@ impl Healing {
                 need.attempted = true;
                 // What there is to heal later is another thing.
                 if is_healed(volume, seen) {
-                    need.pause = FIRST_PAUSE;
+                    need.pause = self.timeouts.resync_backoff;
                 }
             }
             let Some(owner) = &volume.row.owner else { continue };
