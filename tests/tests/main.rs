@@ -7,6 +7,7 @@ mod clients;
 mod faults;
 mod kernel;
 mod kubernetes;
+mod layout;
 mod nemesis;
 mod power;
 mod programs;

@@ -1,10 +1,9 @@
 //! API tokens and their roles.
 
-use crate::load::Loading;
+use crate::query::{Loading, integer};
 use serde::{Deserialize, Serialize};
 use sqlx::{FromRow, SqliteConnection};
 
-use super::load::integer;
 use super::sql;
 
 /// What somebody with a token may do; from the second on, each may what those before it may.

@@ -1,12 +1,10 @@
 //! The audit log: who changed what, and the outcome.
 
-use crate::load::Loading;
-use serde::{Deserialize, Serialize};
+use crate::query::{Loading, integer};
 use sqlx::{FromRow, SqliteConnection};
 use stor_replication::ids::{SnapshotId, VolumeId};
 
 use crate::command::Action;
-use crate::load::integer;
 use crate::outcome::{Outcome, Reply};
 use crate::sql;
 
@@ -15,20 +13,6 @@ pub(super) const AUDIT_KEPT: u64 = 20_000;
 
 /// Longest text that is kept of a change, and of what became of it, characters.
 const TEXT: usize = 300;
-
-/// On whose behalf a command is proposed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct By {
-    /// Who.
-    pub who: String,
-    /// From where.
-    pub origin: String,
-    /// Method and path of the request, or the token with which a program joined.
-    pub request: String,
-    /// He knows of nothing but what is this tenant's.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tenant: Option<String>,
-}
 
 /// A line of the audit log.
 #[derive(Clone, PartialEq, Eq, Debug, FromRow)]
@@ -41,7 +25,7 @@ pub struct Audited {
     pub who: String,
     /// From where.
     pub origin: String,
-    /// See [`By::request`].
+    /// See [`crate::command::By::request`].
     pub request: String,
     /// Action, and the name of its object.
     pub change: String,

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::load::Loading;
+use crate::query::Loading;
 use serde::{Deserialize, Serialize};
 use sqlx::{FromRow, SqliteConnection};
 use stor_pki::{Believed, KeyId, Revoked};

@@ -14,6 +14,7 @@ pub mod feature_version;
 pub mod load;
 mod mutations;
 pub mod outcome;
+mod query;
 pub mod row;
 pub mod scrub;
 pub mod snapshot;
@@ -33,6 +34,7 @@ use stor_raft::Application;
 pub use apply::{apply, check, is_above};
 pub use command::{Action, Command};
 pub use outcome::{Kind, Object, Outcome, Refused, Reply};
+pub use query::Loading;
 
 /// The schema, as numbered steps.
 pub static MIGRATOR: Migrator = sqlx::migrate!("../../migrations");

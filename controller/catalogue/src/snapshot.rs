@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
-use crate::load::Loading;
+use crate::query::Loading;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Error, FromRow, Row, SqliteConnection};
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};

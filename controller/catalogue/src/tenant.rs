@@ -1,11 +1,10 @@
 //! Tenants: client clusters and teams, what they may use, and what they do.
 
-use crate::load::Loading;
+use crate::query::{Loading, Result, integer, json};
 use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 
-use super::load::{Result, integer, json};
 use super::sql;
 
 /// What a tenant may have.

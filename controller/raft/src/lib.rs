@@ -16,13 +16,11 @@
 //! Members show each other a certificate of the cluster ([`stor_pki`]); nobody else is listened to.
 //! Does not do: tenancy, any knowledge of what the commands mean.
 
-mod wire;
-mod service;
-mod forward;
 mod application;
 mod applied_state;
 mod database;
 mod directory;
+mod forward;
 mod log;
 mod membership;
 mod network;
@@ -31,28 +29,31 @@ mod options;
 mod peer;
 mod replay;
 mod restore;
+mod service;
 mod snapshot;
+mod snapshot_file;
 mod state_machine;
 mod storage_error;
 mod type_config;
+mod wire;
 
 #[cfg(test)]
 mod storage_suite;
 
 pub use application::Application;
 pub use directory::DirectoryError;
-pub use node::leadership::Leadership;
+pub use forward::ForwardError;
 pub use membership::join::{JoinError, join};
 pub use membership::{MemberInfo, MembershipError};
 pub use network::channel::LARGEST_ANSWER;
-pub use forward::ForwardError;
 pub use network::peer_probe::{Listening, who_listens};
-pub use service::PeerHandler;
-pub use node::{InitializeError, Node, ServeError};
+pub use node::leadership::Leadership;
+pub use node::propose::ProposeError;
+pub use node::startup::OpenError;
+pub use node::{InitializeError, Node};
 pub use options::{Options, Timing};
 pub use peer::PeerInfo;
-pub use node::propose::ProposeError;
 pub use replay::{ReplayError, install_copy, prepare, replay};
 pub use restore::{Origin, RestoreError, discard, examine, restore};
-pub use node::startup::OpenError;
+pub use service::{PeerHandler, ServeError};
 pub use stor_proto::peer::{Header, HttpRequest, HttpResponse};

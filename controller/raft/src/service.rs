@@ -1,25 +1,31 @@
 //! What the other members ask of this one, over gRPC.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesResponse, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use stor_pki::Incoming;
 use stor_pki::{Caller, Role};
 use stor_proto::peer as proto;
 use stor_proto::peer::peer_server::{Peer, PeerServer};
 use stor_proto::peer::{HttpRequest, HttpResponse};
+use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::metadata::MetadataValue;
+use tonic::service::Routes;
+use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::forward::NOT_LEADER;
 use crate::membership::MembershipError;
 use crate::network::channel::{ANSWER, MESSAGE};
-use crate::forward::NOT_LEADER;
-use crate::wire;
 use crate::snapshot::transfer;
 use crate::type_config::{TypeConfig, Vote};
+use crate::wire;
 use crate::{Application, Node, PeerInfo};
 
 /// Answers requests that followers hand to this node while it leads.
@@ -242,5 +248,75 @@ impl<A: Application> Peer for PeerService<A> {
         Ok(Response::new(proto::JoinReply {
             outcome: Some(outcome),
         }))
+    }
+}
+
+/// A server that is told to stop waits this long for calls under way.
+const DRAIN: Duration = Duration::from_secs(2);
+
+/// The peer server ended.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The address cannot be listened on.
+    #[error("cannot listen for other controllers on {address}: {source}")]
+    Bind {
+        /// The address.
+        address: SocketAddr,
+        /// Why.
+        source: std::io::Error,
+    },
+    /// The server failed.
+    #[error("the server for other controllers failed: {0}")]
+    Server(#[source] tonic::transport::Error),
+}
+
+impl<A: Application> Node<A> {
+    /// Listens on the node's own address and serves the other members until [`Node::shutdown`].
+    ///
+    /// Not cancel-safe: dropping it closes the connections; spawn it.
+    pub async fn serve(self, handler: Arc<dyn PeerHandler>) -> Result<(), ServeError> {
+        let listener = self.bind().await?;
+        self.serve_on(listener, handler).await
+    }
+
+    /// Binds the address for [`Node::serve_on`], so that a port in use is noticed before anything else starts.
+    pub async fn bind(&self) -> Result<TcpListener, ServeError> {
+        let address = self.inner.options.peer_listen;
+        TcpListener::bind(address)
+            .await
+            .map_err(|source| ServeError::Bind { address, source })
+    }
+
+    /// [`Node::serve`] on a socket that is bound already.
+    pub async fn serve_on(
+        self,
+        listener: TcpListener,
+        handler: Arc<dyn PeerHandler>,
+    ) -> Result<(), ServeError> {
+        self.serve_with(listener, handler, Routes::default()).await
+    }
+
+    /// [`Node::serve_on`] with further gRPC services of the application on the same port.
+    pub async fn serve_with(
+        self,
+        listener: TcpListener,
+        handler: Arc<dyn PeerHandler>,
+        others: Routes,
+    ) -> Result<(), ServeError> {
+        let stop = self.inner.stop.clone();
+        let incoming = Incoming::new(listener, self.inner.options.trust.clone());
+        let serving = Server::builder()
+            .http2_keepalive_interval(Some(Duration::from_secs(5)))
+            .http2_keepalive_timeout(Some(Duration::from_secs(5)))
+            .add_routes(others.add_service(PeerService::new(self, handler).into_server()))
+            .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
+        let drained = async {
+            stop.cancelled().await;
+            tokio::time::sleep(DRAIN).await;
+        };
+        tokio::select! {
+            result = serving => result.map_err(ServeError::Server),
+            () = drained => Ok(()),
+        }
     }
 }

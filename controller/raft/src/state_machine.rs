@@ -15,7 +15,8 @@ use tokio::sync::watch;
 use crate::Application;
 use crate::applied_state::{self, Applied};
 use crate::snapshot::install::install;
-use crate::snapshot::{Builder, Shelf, SnapshotFile};
+use crate::snapshot::{Builder, Shelf};
+use crate::snapshot_file::SnapshotFile;
 use crate::storage_error::{OrFatal, corrupt};
 use crate::type_config::{Body, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 

@@ -13,8 +13,8 @@ use crate::applied_state;
 use crate::database::{self, CATALOGUE};
 use crate::log::LogStore;
 use crate::log::file;
-use crate::snapshot::Shelf;
 use crate::node::startup::start_log;
+use crate::snapshot::Shelf;
 use crate::state_machine::Machine;
 use crate::type_config::TypeConfig;
 

@@ -11,7 +11,7 @@ use openraft::type_config::alias::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::peer::Seat;
-use crate::snapshot::SnapshotFile;
+use crate::snapshot_file::SnapshotFile;
 
 openraft::declare_raft_types!(
     /// One leader per term, node ids are `u64`.

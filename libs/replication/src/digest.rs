@@ -9,7 +9,7 @@
 //! writers wait for it.
 
 use crate::range::{BLOCK, ByteRange, SECTOR};
-use crate::wire::payloads::Reader;
+use crate::reader::Reader;
 
 /// Longest range asked for at once.
 pub const MAX_RANGE: u32 = 16 << 20;

@@ -3,7 +3,7 @@
 //! On the wire: for each extent its length and state, u32 each, little-endian; they follow each other from
 //! the beginning of the range. A list may end before the range does.
 
-use crate::wire::payloads::Reader;
+use crate::reader::Reader;
 
 /// Longest range asked for at once. Its lock keeps writers out for as long as the answer takes.
 pub const MAX_RANGE: u32 = 1 << 30;

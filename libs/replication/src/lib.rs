@@ -18,6 +18,7 @@ pub mod extents;
 pub mod ids;
 pub mod metadata_format;
 pub mod range;
+mod reader;
 pub mod replica;
 pub mod scrub;
 pub mod snapshot_rebuild;

@@ -24,8 +24,8 @@ use thiserror::Error;
 
 use crate::ids::{CacheId, ConfigSeq, Epoch, Lineage, Loss, Milestone, OpId, ReplicaId, View, VolumeId};
 use crate::range::{BLOCK, MAX_VOLUME, REGION};
+use crate::reader::Reader;
 use crate::wire::crc32c;
-use crate::wire::payloads::Reader;
 
 /// Bytes of a page. Disks write this much whole or, if not, the other copy is still there.
 pub const PAGE: usize = 4096;

@@ -2,8 +2,8 @@
 
 use super::{Apply, Done, Weight, expect_revision};
 use crate::api_token::{self, NewApiToken};
-use crate::load::integer;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::sql;
 
 /// Tokens there may be; each is looked at when one is wrong.

@@ -1,10 +1,11 @@
 //! Writes the audit log entry of a command.
 
 use super::Apply;
-use crate::audit::{AUDIT_KEPT, By, Summary};
+use crate::audit::{AUDIT_KEPT, Summary};
 use crate::command::Action;
-use crate::load::integer;
+use crate::command::By;
 use crate::outcome::{Outcome, Reply};
+use crate::query::integer;
 use crate::sql;
 
 impl Apply<'_> {

@@ -2,8 +2,9 @@
 
 use super::{Apply, Done, Weight};
 use crate::ca::{self, Authority, Succession};
-use crate::load::{self, integer};
+use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::{api_token, sql};
 
 impl Apply<'_> {

@@ -4,8 +4,8 @@
 use super::recovery::known;
 use super::volume::unused;
 use super::{Apply, Done, Weight, expect_revision};
-use crate::load::integer;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::{Volume, VolumePhase};
 use crate::snapshot::{self, Snapshot, Which};
 use crate::sql;

@@ -33,11 +33,12 @@ use sqlx::SqliteConnection;
 use stor_replication::ids::VolumeId;
 
 use super::command::{Action, Command};
-use super::load::{self, integer};
 use super::outcome::{Kind, Object, Outcome, Refused, Reply};
 use super::row::Volume;
 use super::{EVENTS_KEPT, sql};
 use crate::feature_version::NEWEST;
+use crate::load;
+use crate::query::integer;
 
 /// Applies the command of log entry `index` inside the caller's transaction. An error is one of the
 /// database, and the caller must not commit.

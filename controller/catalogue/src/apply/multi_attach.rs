@@ -9,9 +9,9 @@ use super::attachment::mode;
 use super::view_change::refused;
 use super::{Apply, Done, Weight};
 use crate::command::{Attach, GuestChange, Purpose};
-use crate::load::integer;
 use crate::mutations::Defect;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::{Attachment, Volume};
 use crate::sql;
 

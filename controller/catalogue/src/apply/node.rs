@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use super::tombstone::left_behind;
 use super::{Apply, Done, Weight, expect_revision, json};
 use crate::command::{NodeKind, NodeWish, Seen};
-use crate::load::{self, integer};
+use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::Node;
 use crate::sql;
 

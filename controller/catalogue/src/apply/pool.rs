@@ -6,8 +6,9 @@ use super::node::count;
 use super::tombstone::left_behind;
 use super::{Apply, Done, Weight, expect_revision, json};
 use crate::command::{ClassWish, Device, NodeKind, PoolKind, PoolWish};
-use crate::load::{self, integer};
+use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::Pool;
 use crate::sql;
 

@@ -9,8 +9,9 @@ use stor_replication::volume_row::EjectReason;
 
 use super::{Apply, Done, Weight, json};
 use crate::command::{Adoption, NewHistory, VolumeWish};
-use crate::load::{self, Which, integer};
+use crate::load::{self, Which};
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::{Volume, VolumePhase};
 use crate::sql;
 

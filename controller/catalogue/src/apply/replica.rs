@@ -8,8 +8,9 @@ use super::view_change::refused;
 use super::{Apply, Done, Weight, expect_revision};
 use crate::command::{Leaving, Placement};
 use crate::feature_version::{DIFFERENCES_KEPT, REPLACED_IN_ORDER};
-use crate::load::{self, integer};
+use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::{Node, Volume, VolumePhase};
 use crate::sql;
 

@@ -2,8 +2,9 @@
 
 use super::{Apply, Done};
 use crate::ca::{self, MOST_KEYS};
-use crate::load::{self, integer};
+use crate::load;
 use crate::outcome::{Object, Outcome, Refused};
+use crate::query::integer;
 use crate::sql;
 
 impl Apply<'_> {

@@ -3,8 +3,9 @@
 use stor_attach_token::PublicKey;
 
 use super::{Apply, Done, Weight};
-use crate::load::{self, integer};
+use crate::load;
 use crate::outcome::{Kind, Object, Outcome};
+use crate::query::integer;
 use crate::sql;
 
 /// Retired keys kept. What one of them signed opens its epoch again after a connection broke, until the

@@ -2,8 +2,9 @@
 
 use super::{Apply, Done, Weight, expect_revision, json};
 use crate::command::Placement;
-use crate::load::{self, integer};
+use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::{Node, Volume};
 use crate::sql;
 use crate::tenant::{self, Tenant, TenantWish};

@@ -10,8 +10,9 @@ use super::pool::pool_object;
 use super::recovery::known;
 use super::{Apply, Done, Stop, Weight, expect_revision};
 use crate::command::ForcedDelete;
-use crate::load::{self, integer};
+use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::{Tombstone, Volume, VolumePhase};
 use crate::sql;
 

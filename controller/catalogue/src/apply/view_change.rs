@@ -6,8 +6,8 @@ use stor_replication::volume_row::{Change, Member, MemberState, Refusal, VolumeR
 
 use super::{Apply, Done, Weight};
 use crate::command::Purpose;
-use crate::load::integer;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::Volume;
 use crate::sql;
 

@@ -7,8 +7,9 @@ use super::deferred_delete::wanted;
 use super::recovery::known;
 use super::{Apply, Done, Weight, expect_revision, json};
 use crate::command::{NewVolume, Placement, Purpose};
-use crate::load::{self, integer};
+use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::{ReplicaPhase, Volume, VolumePhase};
 use crate::sql;
 

@@ -12,8 +12,9 @@ use super::recovery::known;
 use super::replica::available;
 use super::{Apply, Done, Weight, expect_revision, json};
 use crate::command::{Attach, Limits, Purpose};
-use crate::load::{self, integer};
+use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::query::integer;
 use crate::row::Volume;
 use crate::sql;
 

@@ -15,7 +15,6 @@ use uuid::Uuid;
 
 use super::tenant::TenantWish;
 use crate::api_token::NewApiToken;
-use crate::audit::By;
 use crate::ca::Succession;
 pub use attach::{Attach, GuestChange, Purpose};
 
@@ -31,6 +30,20 @@ pub use pool::{Consent, Device, DiskIdentity, PoolKind, PoolWish};
 pub use recovery::{AdoptedOwner, AdoptedReplica, Adoption, NewHistory};
 pub use snapshot::{CloneWish, NewSnapshot, Restore, RollBack};
 pub use volume::{ClassWish, ForcedDelete, Limits, NewVolume, Placement, VolumeWish};
+
+/// On whose behalf a command is proposed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct By {
+    /// Who.
+    pub who: String,
+    /// From where.
+    pub origin: String,
+    /// Method and path of the request, or the token with which a program joined.
+    pub request: String,
+    /// He knows of nothing but what is this tenant's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+}
 
 /// An entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use serde::de::DeserializeOwned;
+use crate::query::{Result, json, malformed};
 use sqlx::sqlite::SqliteRow;
-use sqlx::{Error, FromRow, Row};
+use sqlx::{FromRow, Row};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{EjectReason, Member, MemberState, VolumeRow};
 use uuid::Uuid;
@@ -16,25 +16,6 @@ use crate::row::{
     Attachment, Class, Event, Node, Place, Pool, PoolOn, ReplicaPhase, Signer, Tombstone, Volume, VolumePhase,
 };
 use crate::scrub::Scrub;
-
-pub(crate) type Result<T> = std::result::Result<T, Error>;
-
-/// SQLite's integers are signed; nothing in the catalogue comes near the end of them.
-pub(crate) fn integer(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
-}
-
-fn malformed(column: &str, value: impl std::fmt::Display) -> Error {
-    Error::ColumnDecode {
-        index: column.into(),
-        source: format!("unexpected value {value:?}", value = value.to_string()).into(),
-    }
-}
-
-pub(crate) fn json<T: DeserializeOwned>(row: &SqliteRow, column: &str) -> Result<T> {
-    let text: String = row.try_get(column)?;
-    serde_json::from_str(&text).map_err(|_| malformed(column, text))
-}
 
 pub(super) fn uuid(row: &SqliteRow, column: &str) -> Result<Uuid> {
     let text: String = row.try_get(column)?;

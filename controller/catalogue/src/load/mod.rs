@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::BoxFuture;
 use sqlx::{Row, SqliteConnection};
 use stor_replication::ids::{ReplicaId, VolumeId};
 use uuid::Uuid;
@@ -15,13 +14,9 @@ use crate::feature_version::NEWEST;
 
 mod decode;
 
+use crate::query::{Loading, integer};
 pub use decode::eject_reason;
-pub(crate) use decode::integer;
 use decode::{Guest, Replica, uuid};
-pub(super) use decode::{Result, json};
-
-/// A query in progress. It is boxed so that it is compiled here, and not again in each crate that awaits it.
-pub type Loading<'a, T> = BoxFuture<'a, Result<T>>;
 
 /// A replica whose files are being made or removed.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use stor_catalogue::audit::By;
+use stor_catalogue::command::By;
 use stor_catalogue::{Action, Reply};
 
 use super::{Cluster, Look, Trouble};

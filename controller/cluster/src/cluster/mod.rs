@@ -32,7 +32,8 @@ use tonic::transport::{Channel, Endpoint};
 use crate::credentials::Papers;
 use crate::observed::{Observations, Observed};
 use crate::policy::Policy;
-use stor_catalogue::audit::{By, Summary};
+use stor_catalogue::audit::Summary;
+use stor_catalogue::command::By;
 use stor_catalogue::{Action, Catalogue, Command, Reply, load};
 
 /// A proposal without an outcome by then is reported as undecided.

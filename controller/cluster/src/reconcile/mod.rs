@@ -68,8 +68,11 @@ pub async fn run(cluster: Arc<Cluster>) {
 
 async fn lead(cluster: &Cluster, leadership: &mut watch::Receiver<Leadership>) {
     let (mut applied, mut reports) = (cluster.raft.applied(), cluster.observed.changes());
-    let (mut healing, mut batches, mut look_at) =
-        (Healing::new(cluster.policy.timeouts), Batches::default(), scrubs::Pace::default());
+    let (mut healing, mut batches, mut look_at) = (
+        Healing::new(cluster.policy.timeouts),
+        Batches::default(),
+        scrubs::Pace::default(),
+    );
     let mut mended = Mended::default();
     let mut evened: Option<Instant> = None;
     let mut clones = Clones::default();

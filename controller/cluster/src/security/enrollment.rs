@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, Context};
 use crate::cluster::{not_leader, trouble};
 use crate::credentials::IdentityError;
 use crate::security::ca_rotation;
-use stor_catalogue::audit::By;
+use stor_catalogue::command::By;
 use stor_catalogue::{Action, load};
 use stor_host::log_limit::SharedLogLimiter;
 

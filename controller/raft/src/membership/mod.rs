@@ -12,8 +12,8 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Instant as _};
 use tokio::time::Instant;
 
-use crate::peer::Seat;
 use crate::node::propose::Route;
+use crate::peer::Seat;
 use crate::type_config::TypeConfig;
 use crate::{Application, Node, PeerInfo};
 

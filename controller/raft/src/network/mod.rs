@@ -1,6 +1,7 @@
 //! openraft's calls to another member.
 
 pub(super) mod channel;
+pub(super) mod contacts;
 pub(super) mod peer_probe;
 
 use std::collections::BTreeMap;
@@ -21,11 +22,11 @@ use stor_proto::peer::peer_client::PeerClient;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::membership::liveness::Contacts;
 use crate::network::channel::{Channels, is_away};
+use crate::network::contacts::Contacts;
 use crate::peer::Seat;
-use crate::snapshot::SnapshotFile;
 use crate::snapshot::transfer;
+use crate::snapshot_file::SnapshotFile;
 use crate::type_config::{LogId, Snapshot, TypeConfig, Vote};
 
 type RpcError = RPCError<TypeConfig>;
@@ -201,14 +202,16 @@ impl RaftNetworkV2<TypeConfig> for Member {
         } else {
             option.soft_ttl().max(APPEND_MIN)
         };
-        let request = crate::wire::put_append(self.to.clone(), rpc).map_err(|error| NetworkError::new(&error))?;
+        let request =
+            crate::wire::put_append(self.to.clone(), rpc).map_err(|error| NetworkError::new(&error))?;
         let mut client = self.client()?;
         let reply = tokio::time::timeout(timeout, client.append(request))
             .await
             .map_err(|_| self.timeout(RPCTypes::AppendEntries, timeout))?
             .map_err(|status| failed(&status))?;
         self.contacts.heard(self.to.id);
-        let reply = crate::wire::take_append_reply(reply.into_inner()).map_err(|error| NetworkError::new(&error))?;
+        let reply =
+            crate::wire::take_append_reply(reply.into_inner()).map_err(|error| NetworkError::new(&error))?;
         self.check_progress(vote, previous, last, &reply)
             .map_err(|error| Unreachable::new(&error))?;
         Ok(reply)

@@ -1,12 +1,11 @@
-//! A member of the cluster: its storage, its Raft, its server.
+//! A member of the cluster: its storage and its Raft.
 
-pub(super) mod startup;
-pub(super) mod propose;
-pub(super) mod leadership_check;
 pub(super) mod leadership;
+pub(super) mod leadership_check;
+pub(super) mod propose;
+pub(super) mod startup;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,32 +14,24 @@ use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{InitializeError as Refusal, RaftError};
 use sqlx::SqlitePool;
-use stor_pki::Incoming;
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
-use tonic::transport::Server;
 
 use crate::directory::Directory;
-use crate::node::leadership_check::Rounds;
 use crate::log::file;
-use crate::membership::liveness::Contacts;
 use crate::network::Network;
 use crate::network::channel::Channels;
-use crate::service::PeerService;
+use crate::network::contacts::Contacts;
+use crate::node::leadership_check::Rounds;
+use crate::node::startup::{check_positions, open_catalogue, readers, start_log};
 use crate::peer::Seat;
 use crate::snapshot::{Shelf, copy_database};
-use crate::node::startup::{check_positions, open_catalogue, readers, start_log};
 use crate::state_machine::Machine;
 use crate::type_config::TypeConfig;
-use crate::{Application, Leadership, OpenError, Options, PeerHandler, PeerInfo};
-use crate::node::leadership;
+use crate::{Application, Leadership, OpenError, Options, PeerInfo};
 
 /// The wait for tasks and transactions under way when the node stops.
 const STOP: Duration = Duration::from_secs(10);
-/// A server that is told to stop waits this long for calls under way.
-const DRAIN: Duration = Duration::from_secs(2);
 
 /// No cluster was made.
 #[derive(Debug, thiserror::Error)]
@@ -60,22 +51,6 @@ pub enum InitializeError {
         /// Why.
         reason: String,
     },
-}
-
-/// The peer server ended.
-#[derive(Debug, thiserror::Error)]
-pub enum ServeError {
-    /// The address cannot be listened on.
-    #[error("cannot listen for other controllers on {address}: {source}")]
-    Bind {
-        /// The address.
-        address: SocketAddr,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// The server failed.
-    #[error("the server for other controllers failed: {0}")]
-    Server(#[source] tonic::transport::Error),
 }
 
 /// A handle to the node; cheap to clone. Dropping handles does not stop the node, [`Node::shutdown`] does.
@@ -267,55 +242,6 @@ impl<A: Application> Node<A> {
     /// Writes a consistent copy of the catalogue to `path`, which must not exist. Cancel-safe.
     pub async fn backup(&self, path: &Path) -> Result<(), sqlx::Error> {
         copy_database(&self.inner.catalogue, path).await
-    }
-
-    /// Listens on the node's own address and serves the other members until [`Node::shutdown`].
-    ///
-    /// Not cancel-safe: dropping it closes the connections; spawn it.
-    pub async fn serve(self, handler: Arc<dyn PeerHandler>) -> Result<(), ServeError> {
-        let listener = self.bind().await?;
-        self.serve_on(listener, handler).await
-    }
-
-    /// Binds the address for [`Node::serve_on`], so that a port in use is noticed before anything else starts.
-    pub async fn bind(&self) -> Result<TcpListener, ServeError> {
-        let address = self.inner.options.peer_listen;
-        TcpListener::bind(address)
-            .await
-            .map_err(|source| ServeError::Bind { address, source })
-    }
-
-    /// [`Node::serve`] on a socket that is bound already.
-    pub async fn serve_on(
-        self,
-        listener: TcpListener,
-        handler: Arc<dyn PeerHandler>,
-    ) -> Result<(), ServeError> {
-        self.serve_with(listener, handler, Routes::default()).await
-    }
-
-    /// [`Node::serve_on`] with further gRPC services of the application on the same port.
-    pub async fn serve_with(
-        self,
-        listener: TcpListener,
-        handler: Arc<dyn PeerHandler>,
-        others: Routes,
-    ) -> Result<(), ServeError> {
-        let stop = self.inner.stop.clone();
-        let incoming = Incoming::new(listener, self.inner.options.trust.clone());
-        let serving = Server::builder()
-            .http2_keepalive_interval(Some(Duration::from_secs(5)))
-            .http2_keepalive_timeout(Some(Duration::from_secs(5)))
-            .add_routes(others.add_service(PeerService::new(self, handler).into_server()))
-            .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
-        let drained = async {
-            stop.cancelled().await;
-            tokio::time::sleep(DRAIN).await;
-        };
-        tokio::select! {
-            result = serving => result.map_err(ServeError::Server),
-            () = drained => Ok(()),
-        }
     }
 
     /// Stops serving, stops Raft, closes the files. A second call does nothing.

@@ -11,6 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::snapshot_file::SnapshotFile;
 use openraft::storage::RaftSnapshotBuilder;
 use sqlx::{Connection, SqliteConnection};
 use tokio::sync::Mutex;
@@ -20,24 +21,6 @@ use crate::database::{self, CATALOGUE, DatabaseError, sqlite};
 use crate::directory::sync_directory;
 use crate::storage_error::OrFatal;
 use crate::type_config::{LogId, Snapshot, SnapshotMeta, TypeConfig};
-
-/// A snapshot that can be read. The open file outlives its name: a newer snapshot may replace this one while
-/// it is being sent.
-#[derive(Debug, Clone)]
-pub(crate) struct SnapshotFile {
-    pub(crate) path: PathBuf,
-    pub(crate) file: Arc<File>,
-}
-
-impl SnapshotFile {
-    /// Opens a complete file.
-    pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self {
-            path: path.to_owned(),
-            file: Arc::new(File::open(path)?),
-        })
-    }
-}
 
 /// The directory of snapshots.
 #[derive(Debug)]

@@ -16,9 +16,10 @@ use tonic::{Status, Streaming};
 
 use crate::database::{self, DatabaseError};
 use crate::directory::sync_directory;
-use crate::wire;
-use crate::snapshot::{SnapshotFile, describe, remove_draft};
+use crate::snapshot::{describe, remove_draft};
+use crate::snapshot_file::SnapshotFile;
 use crate::type_config::{Snapshot, SnapshotMeta, Vote};
+use crate::wire;
 
 /// The whole transfer, including its installation.
 pub(crate) const SNAPSHOT_DEADLINE: Duration = Duration::from_mins(10);

@@ -11,7 +11,7 @@ use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use stor_catalogue::api_token::{self, Role};
-use stor_catalogue::audit::By;
+use stor_catalogue::command::By;
 use stor_cluster::cluster::{Cluster, Context, now};
 use utoipa::openapi::path::{Operation, PathItem};
 

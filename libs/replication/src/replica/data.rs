@@ -7,8 +7,8 @@ use crate::digest::{self, Digests};
 use crate::extents::{self, Extent};
 use crate::ids::{ConfigSeq, ConnId, ReplicaId};
 use crate::range::{BLOCK, ByteRange};
+use crate::reader::Reader;
 use crate::time::Time;
-use crate::wire::payloads::Reader;
 use crate::wire::{DIRTY_MAP, Header, Kind, MAX_CONTROL, Status, flags};
 
 impl<P: Clone> Replica<P> {

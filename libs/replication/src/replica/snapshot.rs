@@ -7,8 +7,8 @@
 use super::{Command, Copied, DiskAction, Parked, Replica, SnapshotError, reply};
 use crate::body::Body;
 use crate::ids::{ConnId, SnapshotId};
+use crate::reader::Reader;
 use crate::time::Time;
-use crate::wire::payloads::Reader;
 use crate::wire::{BEGUN, Header, Kind, Status};
 
 impl<P: Clone> Replica<P> {

@@ -1,6 +1,6 @@
 //! The small payloads: what a replica tells of itself when it is opened, and the roster it stores.
 
-use uuid::Uuid;
+use crate::reader::Reader;
 
 use crate::ids::{CacheId, ConfigSeq, Epoch, Lineage, Loss, OpId, ReplicaId, View};
 use crate::volume_row::MAX_REPLICAS;
@@ -111,52 +111,5 @@ fn put_absent(out: &mut Vec<u8>, absent: &[(ReplicaId, ConfigSeq)]) {
     for (replica, since) in absent {
         out.extend(replica.0.to_le_bytes());
         out.extend(since.0.to_le_bytes());
-    }
-}
-
-/// Takes little-endian numbers off the front of bytes from outside.
-#[derive(Debug)]
-pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
-
-impl Reader<'_> {
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (head, rest) = self.0.split_first_chunk::<N>()?;
-        self.0 = rest;
-        Some(*head)
-    }
-
-    pub(crate) fn u16(&mut self) -> Option<u16> {
-        self.take().map(u16::from_le_bytes)
-    }
-
-    pub(crate) fn u32(&mut self) -> Option<u32> {
-        self.take().map(u32::from_le_bytes)
-    }
-
-    pub(crate) fn u64(&mut self) -> Option<u64> {
-        self.take().map(u64::from_le_bytes)
-    }
-
-    pub(crate) fn uuid(&mut self) -> Option<Uuid> {
-        self.take().map(Uuid::from_bytes)
-    }
-
-    pub(crate) fn digest(&mut self) -> Option<[u8; 32]> {
-        self.take()
-    }
-
-    pub(crate) fn flag(&mut self) -> Option<bool> {
-        match self.take()? {
-            [0] => Some(false),
-            [1] => Some(true),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn absent(&mut self) -> Option<Vec<(ReplicaId, ConfigSeq)>> {
-        let count = self.u16().filter(|count| usize::from(*count) <= MAX_REPLICAS)?;
-        (0..count)
-            .map(|_| Some((ReplicaId(self.u32()?), ConfigSeq(self.u64()?))))
-            .collect()
     }
 }

@@ -1,0 +1,28 @@
+//! What all queries share: their result types, and conversions of columns.
+
+use futures_util::future::BoxFuture;
+use serde::de::DeserializeOwned;
+use sqlx::sqlite::SqliteRow;
+use sqlx::{Error, Row};
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// A query in progress. It is boxed so that it is compiled here, and not again in each crate that awaits it.
+pub type Loading<'a, T> = BoxFuture<'a, Result<T>>;
+
+/// SQLite's integers are signed; nothing in the catalogue comes near the end of them.
+pub(crate) fn integer(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+pub(crate) fn malformed(column: &str, value: impl std::fmt::Display) -> Error {
+    Error::ColumnDecode {
+        index: column.into(),
+        source: format!("unexpected value {value:?}", value = value.to_string()).into(),
+    }
+}
+
+pub(crate) fn json<T: DeserializeOwned>(row: &SqliteRow, column: &str) -> Result<T> {
+    let text: String = row.try_get(column)?;
+    serde_json::from_str(&text).map_err(|_| malformed(column, text))
+}
