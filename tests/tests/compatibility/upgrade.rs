@@ -1,0 +1,168 @@
+//! Upgrades from release 0.1.0: the current programs take over its directories, or restore its backup.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use serde_json::Value;
+use stor_tests::nbd::Nbd;
+use stor_tests::wait;
+
+use super::fixture;
+use super::old_cluster::{self, DISKLESS_NODE, OldCluster};
+
+/// The exit status of `storctl` for a rejected token or an insufficient role.
+const NOT_AUTHORIZED: i32 = 5;
+const BLOCK_SIZE: usize = 64 << 10;
+
+#[test]
+fn an_old_cluster_keeps_its_objects_tokens_and_data() -> anyhow::Result<()> {
+    old_cluster::with(|cluster| {
+        cluster.start_controller()?;
+        cluster.start_nodes()?;
+        check_everything(cluster)
+    })
+}
+
+#[test]
+fn an_old_backup_is_restored_and_finds_the_old_nodes() -> anyhow::Result<()> {
+    old_cluster::with(|cluster| {
+        cluster.restore_controller()?;
+        cluster.start_nodes()?;
+        check_everything(cluster)
+    })
+}
+
+fn check_everything(cluster: &OldCluster) -> anyhow::Result<()> {
+    check_objects(cluster)?;
+    check_tokens(cluster)?;
+    // `clone` was attached when the old cluster stopped. The others were not.
+    for volume in ["clone", "acme-data", "db"] {
+        check_data(&mut attach(cluster, volume)?, &expected(cluster, volume)?, volume)?;
+    }
+    check_write(cluster, "db")?;
+    // After the write, which must not show in a snapshot.
+    for (snapshot, volume) in [("db@first", "from-first"), ("db@second", "from-second")] {
+        cluster.retry(&["volume", "create", volume, "--from-snapshot", snapshot])?;
+        check_data(
+            &mut attach(cluster, volume)?,
+            &expected(cluster, snapshot)?,
+            snapshot,
+        )?;
+    }
+    cluster.retry(&["controller", "fsck"]).map(drop)
+}
+
+/// Compares each `storctl NOUN list` with the output of the release, without the fields that vary.
+fn check_objects(cluster: &OldCluster) -> anyhow::Result<()> {
+    let released: serde_json::Map<String, Value> = serde_json::from_str(&fixture::text("objects.json")?)?;
+    for (noun, objects) in &released {
+        wait::that(
+            wait::LONG,
+            &format!("the {noun} list matches objects.json"),
+            || {
+                let current = cluster.retry(&[noun, "list"])?;
+                Ok(if includes(&current, objects) {
+                    Ok(())
+                } else {
+                    Err(current.to_string())
+                })
+            },
+        )?;
+    }
+    Ok(())
+}
+
+/// Whether `current` equals `released`, apart from additional fields in objects.
+fn includes(current: &Value, released: &Value) -> bool {
+    match (current, released) {
+        (Value::Object(current), Value::Object(released)) => released
+            .iter()
+            .all(|(key, old)| current.get(key).is_some_and(|new| includes(new, old))),
+        (Value::Array(current), Value::Array(released)) => {
+            current.len() == released.len()
+                && current.iter().zip(released).all(|(new, old)| includes(new, old))
+        }
+        _ => current == released,
+    }
+}
+
+/// Each old token has its old role, and a deleted one stays invalid.
+fn check_tokens(cluster: &OldCluster) -> anyhow::Result<()> {
+    let create_volume = ["volume", "create", "extra", "1Mi", "--dry-run"];
+    for (token, args, status) in [
+        ("viewer", &["volume", "list"][..], 0),
+        ("viewer", &create_volume, NOT_AUTHORIZED),
+        ("operator", &create_volume, 0),
+        ("operator", &["token", "list"], NOT_AUTHORIZED),
+        ("deleted", &["volume", "list"], NOT_AUTHORIZED),
+    ] {
+        let output = cluster.storctl(token, args)?;
+        ensure!(
+            output.status.code() == Some(status),
+            "{args:?} with token {token}: {output:?}"
+        );
+    }
+    let output = cluster.storctl("acme", &["volume", "list"])?;
+    let visible: Value = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
+    ensure!(
+        includes(
+            &visible,
+            &serde_json::json!({ "items": [{ "name": "acme-data" }] })
+        ),
+        "tenant acme must see exactly its own volume: {visible}"
+    );
+    Ok(())
+}
+
+/// The data that was written to a volume, or that it held when a snapshot was taken.
+fn expected(cluster: &OldCluster, name: &str) -> anyhow::Result<Vec<u8>> {
+    Ok(fs::read(cluster.path(&format!("expected/{name}.img")))?)
+}
+
+fn attach(cluster: &OldCluster, volume: &str) -> anyhow::Result<Nbd> {
+    let attach = [
+        "volume",
+        "attach",
+        volume,
+        "--node",
+        DISKLESS_NODE,
+        "--transport",
+        "socket",
+    ];
+    let attachment = cluster.retry(&attach)?;
+    let uri = attachment.get("nbd_uri").and_then(Value::as_str);
+    let (_, socket) = uri
+        .and_then(|uri| uri.split_once("?socket="))
+        .with_context(|| format!("the attachment has no NBD socket: {attachment}"))?;
+    Nbd::connect(Path::new(socket), volume).with_context(|| format!("connecting to volume {volume}"))
+}
+
+fn check_data(device: &mut Nbd, expected: &[u8], name: &str) -> anyhow::Result<()> {
+    let size = device.size();
+    ensure!(
+        size == expected.len() as u64,
+        "{name} has {size} bytes, not {}",
+        expected.len()
+    );
+    let mut block = vec![0; BLOCK_SIZE];
+    for (offset, expected) in (0..).step_by(BLOCK_SIZE).zip(expected.chunks(BLOCK_SIZE)) {
+        device.read(offset, &mut block)?;
+        ensure!(
+            block == expected,
+            "{name} has different data in the block at offset {offset}"
+        );
+    }
+    Ok(())
+}
+
+/// Overwrites the first block of an old volume and reads the whole volume back.
+fn check_write(cluster: &OldCluster, volume: &str) -> anyhow::Result<()> {
+    let block = vec![0xa5; BLOCK_SIZE];
+    let mut device = attach(cluster, volume)?;
+    device.write(0, &block)?;
+    device.flush()?;
+    let mut expected = expected(cluster, volume)?;
+    expected.splice(..BLOCK_SIZE, block);
+    check_data(&mut device, &expected, volume)
+}
