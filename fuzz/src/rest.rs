@@ -5,7 +5,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stor_api::objects;
 
-
 /// Longest that is said about a body, bytes.
 const MOST_SAID: usize = 4 * 512;
 
