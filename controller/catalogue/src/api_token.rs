@@ -1,8 +1,8 @@
 //! API tokens and their roles.
 
-use crate::query::{Loading, integer};
+use crate::query::{Loading, from_columns, integer};
 use serde::{Deserialize, Serialize};
-use sqlx::{FromRow, SqliteConnection};
+use sqlx::SqliteConnection;
 
 use super::sql;
 
@@ -63,7 +63,7 @@ pub struct NewApiToken {
 }
 
 /// The same as it is kept.
-#[derive(Clone, PartialEq, Eq, Debug, FromRow)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ApiToken {
     /// Its name.
     pub name: String,
@@ -82,6 +82,17 @@ pub struct ApiToken {
     /// Entry that made it.
     pub revision: u64,
 }
+
+from_columns!(ApiToken {
+    name,
+    id,
+    secret,
+    role,
+    created,
+    expires,
+    tenant,
+    revision
+});
 
 impl ApiToken {
     /// Whether it is over at a time (RFC 3339 in UTC, as commands have it).

@@ -1,7 +1,7 @@
 //! The audit log: who changed what, and the outcome.
 
-use crate::query::{Loading, integer};
-use sqlx::{FromRow, SqliteConnection};
+use crate::query::{Loading, from_columns, integer};
+use sqlx::SqliteConnection;
 use stor_replication::ids::{SnapshotId, VolumeId};
 
 use crate::command::Action;
@@ -15,7 +15,7 @@ pub(super) const AUDIT_KEPT: u64 = 20_000;
 const TEXT: usize = 300;
 
 /// A line of the audit log.
-#[derive(Clone, PartialEq, Eq, Debug, FromRow)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Audited {
     /// Rises by one.
     pub seq: u64,
@@ -32,6 +32,16 @@ pub struct Audited {
     /// `done`, or why it was refused. What is no change of the catalogue is `begun`; if it fails, another line says so.
     pub outcome: String,
 }
+
+from_columns!(Audited {
+    seq,
+    time,
+    who,
+    origin,
+    request,
+    change,
+    outcome
+});
 
 /// An action, for people.
 #[derive(Clone, PartialEq, Eq, Debug)]

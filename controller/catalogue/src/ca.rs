@@ -9,9 +9,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::query::Loading;
+use crate::query::{Loading, from_columns};
 use serde::{Deserialize, Serialize};
-use sqlx::{FromRow, SqliteConnection};
+use sqlx::SqliteConnection;
 use stor_pki::{Believed, KeyId, Revoked};
 
 use super::sql;
@@ -32,7 +32,7 @@ pub struct Succession {
 }
 
 /// An authority as it is kept.
-#[derive(Clone, PartialEq, Eq, Debug, FromRow)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Authority {
     /// Its certificate, PEM.
     pub certificate: String,
@@ -41,6 +41,12 @@ pub struct Authority {
     /// Entry that brought it.
     pub since: u64,
 }
+
+from_columns!(Authority {
+    certificate,
+    bridge,
+    since
+});
 
 /// The authorities that are believed, the one that issues first. None: the one that the controllers have in their files.
 pub fn authorities(conn: &mut SqliteConnection) -> Loading<'_, Vec<Authority>> {

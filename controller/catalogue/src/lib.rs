@@ -27,6 +27,8 @@ mod tests;
 #[cfg(test)]
 extern crate self as stor_catalogue;
 
+use std::sync::LazyLock;
+
 use sqlx::SqliteConnection;
 use sqlx::migrate::Migrator;
 use stor_raft::Application;
@@ -37,7 +39,8 @@ pub use outcome::{Kind, Object, Outcome, Refused, Reply};
 pub use query::Loading;
 
 /// The schema, as numbered steps.
-pub static MIGRATOR: Migrator = sqlx::migrate!("../../migrations");
+pub static MIGRATOR: LazyLock<Migrator> =
+    LazyLock::new(|| stor_raft::migrator(include!(concat!(env!("OUT_DIR"), "/migrations.rs"))));
 
 /// Events kept; older ones are dropped.
 pub const EVENTS_KEPT: u64 = 10_000;

@@ -26,3 +26,15 @@ pub(crate) fn json<T: DeserializeOwned>(row: &SqliteRow, column: &str) -> Result
     let text: String = row.try_get(column)?;
     serde_json::from_str(&text).map_err(|_| malformed(column, text))
 }
+
+/// Implements `FromRow` for a struct whose fields are the columns of the same names.
+macro_rules! from_columns {
+    ($name:ident { $($field:ident),+ $(,)? }) => {
+        impl sqlx::FromRow<'_, sqlx::sqlite::SqliteRow> for $name {
+            fn from_row(row: &sqlx::sqlite::SqliteRow) -> sqlx::Result<Self> {
+                Ok(Self { $($field: sqlx::Row::try_get(row, stringify!($field))?),+ })
+            }
+        }
+    };
+}
+pub(crate) use from_columns;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::query::from_columns;
 use stor_attach_token::PublicKey;
 use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
 use stor_replication::volume_row::{MemberState, VolumeRow};
@@ -46,7 +47,7 @@ pub struct Node {
 }
 
 /// A token to join with.
-#[derive(Clone, PartialEq, Eq, Debug, sqlx::FromRow)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinToken {
     /// Hash of its secret.
     pub secret: String,
@@ -61,6 +62,15 @@ pub struct JoinToken {
     /// Any number of diskless nodes of this tenant may join with it, under names of their own.
     pub tenant: Option<String>,
 }
+
+from_columns!(JoinToken {
+    secret,
+    role,
+    name,
+    expires,
+    used_by,
+    tenant
+});
 
 /// A pool as its node is told of it.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -5,7 +5,8 @@ use std::future::Future;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use sqlx::SqliteConnection;
+use sqlx::migrate::{Migration, MigrationType, Migrator};
+use sqlx::{SqlSafeStr as _, SqliteConnection};
 
 /// A state machine kept in SQLite.
 ///
@@ -18,7 +19,7 @@ pub trait Application: Send + Sync + 'static {
     type Reply: Serialize + DeserializeOwned + Clone + Debug + Send + Sync + 'static;
 
     /// Migrations of the application's tables.
-    fn migrator() -> &'static sqlx::migrate::Migrator;
+    fn migrator() -> &'static Migrator;
 
     /// Applies one committed command inside the open transaction.
     ///
@@ -30,4 +31,18 @@ pub trait Application: Send + Sync + 'static {
         index: u64,
         command: &Self::Command,
     ) -> impl Future<Output = Result<Self::Reply, sqlx::Error>> + Send;
+}
+
+/// A migrator for steps given as version, description and SQL. Each step runs in a transaction.
+pub fn migrator(steps: &[(i64, &'static str, &'static str)]) -> Migrator {
+    let migration = |&(version, description, sql): &(i64, &'static str, &'static str)| {
+        Migration::new(
+            version,
+            description.into(),
+            MigrationType::Simple,
+            sql.into_sql_str(),
+            false,
+        )
+    };
+    Migrator::with_migrations(steps.iter().map(migration).collect())
 }

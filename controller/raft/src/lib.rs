@@ -40,7 +40,7 @@ mod wire;
 #[cfg(test)]
 mod storage_suite;
 
-pub use application::Application;
+pub use application::{Application, migrator};
 pub use directory::DirectoryError;
 pub use forward::ForwardError;
 pub use membership::join::{JoinError, join};

@@ -41,7 +41,9 @@ impl Application for Pairs {
     type Reply = Reply;
 
     fn migrator() -> &'static sqlx::migrate::Migrator {
-        static MIGRATOR: sqlx::migrate::Migrator = sqlx::migrate!("tests/migrations");
+        static MIGRATOR: LazyLock<sqlx::migrate::Migrator> = LazyLock::new(|| {
+            stor_raft::migrator(&[(1, "pairs", include_str!("../migrations/0001_pairs.sql"))])
+        });
         &MIGRATOR
     }
 

@@ -1,6 +1,6 @@
 //! Members of two versions in one cluster, as in the middle of an upgrade.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use sqlx::SqliteConnection;
 use stor_raft::join;
@@ -17,7 +17,12 @@ impl Application for Later {
     type Reply = Reply;
 
     fn migrator() -> &'static sqlx::migrate::Migrator {
-        static MIGRATOR: sqlx::migrate::Migrator = sqlx::migrate!("tests/migrations_later");
+        static MIGRATOR: LazyLock<sqlx::migrate::Migrator> = LazyLock::new(|| {
+            stor_raft::migrator(&[
+                (1, "pairs", include_str!("../migrations_later/0001_pairs.sql")),
+                (2, "note", include_str!("../migrations_later/0002_note.sql")),
+            ])
+        });
         &MIGRATOR
     }
 
