@@ -1,9 +1,11 @@
 //! The layout rules of CONTRIBUTING.md: dependencies between folders and between modules point one way.
+//! Also checks the test names in the configuration of the tiers.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 const PROGRAM_FOLDERS: [&str; 4] = ["cli", "controller", "csi-bridge", "satellite"];
 
@@ -75,6 +77,29 @@ fn top_level_modules_have_no_dependency_cycle() {
         );
     }
     assert!(edges > 200, "only {edges} dependencies were found");
+}
+
+/// nextest accepts a filter that matches nothing, so a renamed test would leave the default tier unnoticed.
+#[test]
+fn the_tests_that_the_tiers_name_exist() {
+    let listed = Command::new(std::env::current_exe().unwrap())
+        .arg("--list")
+        .output()
+        .unwrap();
+    let listed = String::from_utf8(listed.stdout).unwrap();
+    let config = fs::read_to_string(root().join(".config/nextest.toml")).unwrap();
+    let named: Vec<&str> = config
+        .split("test(=")
+        .skip(1)
+        .filter_map(|rest| rest.split(')').next())
+        .collect();
+    assert!(named.len() >= 20, "{named:?}");
+    for name in named {
+        assert!(
+            listed.contains(&format!("{name}: test")),
+            ".config/nextest.toml names {name}, which is no test"
+        );
+    }
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod operations;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Cursor, Read as _};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -216,6 +217,7 @@ fn round(
     held: &History,
     death: Death<'_>,
 ) -> anyhow::Result<BTreeSet<(String, String)>> {
+    let _device = lock_device_name(operation)?;
     for command in operation.prepare {
         run(cluster, command)?;
         if *command == NEW {
@@ -259,6 +261,18 @@ fn round(
         run(cluster, command)?;
     }
     Ok(passed)
+}
+
+/// The clusters of all groups share `/dev/stor/v`, so only one at a time may run an operation that attaches `v`.
+/// The wait is bounded by the deadlines of the round that holds the lock.
+fn lock_device_name(operation: &Operation) -> anyhow::Result<Option<fs::File>> {
+    let mut commands = operation.prepare.iter().chain([&operation.run]);
+    if !commands.any(|command| command.starts_with(&["volume", "attach"])) {
+        return Ok(None);
+    }
+    let file = fs::File::create(Path::new(env!("CARGO_TARGET_TMPDIR")).join("every-step-device.lock"))?;
+    file.lock()?;
+    Ok(Some(file))
 }
 
 /// A process that was killed ends at once.
