@@ -7,16 +7,16 @@
 use std::path::Path;
 
 use stor_api::backup::{self, BackupError, Description};
+use stor_catalogue::command::NewHistory;
+use stor_catalogue::{Action, Catalogue, Command, Refused, ca};
+use stor_cluster::cluster::{Trouble, now};
+use stor_cluster::credentials;
 use stor_raft::{Origin, RestoreError, Timing, who_listens};
 use thiserror::Error;
 use uuid::Uuid;
 
 use crate::server::{self, StartError};
 use crate::settings::{Settings, SettingsError, Wanted};
-use stor_catalogue::command::NewHistory;
-use stor_catalogue::{Action, Catalogue, Command, Refused, ca};
-use stor_cluster::cluster::{Trouble, now};
-use stor_cluster::credentials;
 
 /// The database out of the file, until it is taken.
 const DRAFT: &str = "restore.tmp";

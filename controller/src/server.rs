@@ -6,10 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stor_catalogue::feature_version;
+use stor_catalogue::{Action, Catalogue, Command, Refused};
+use stor_cluster::cluster::{Cluster, now};
+use stor_cluster::credentials::{self, IdentityError, Papers};
+use stor_cluster::security::signing_key::{self, SigningKeyError};
+use stor_cluster::security::{ca_rotation, enrollment, signing_key_sync};
+use stor_cluster::{reconcile, session, upgrade};
 use stor_pki::JoinToken;
 use stor_raft::{
     InitializeError, JoinError, Node, OpenError, Options, PeerHandler, ProposeError, ServeError, Timing,
 };
+use stor_rest::Threads;
+use stor_rest::{Entrance, app};
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -18,14 +26,6 @@ use tonic::service::Routes;
 use uuid::Uuid;
 
 use crate::settings::{Settings, SettingsError};
-use stor_catalogue::{Action, Catalogue, Command, Refused};
-use stor_cluster::cluster::{Cluster, now};
-use stor_cluster::credentials::{self, IdentityError, Papers};
-use stor_cluster::security::signing_key::{self, SigningKeyError};
-use stor_cluster::security::{ca_rotation, enrollment, signing_key_sync};
-use stor_cluster::{reconcile, session, upgrade};
-use stor_rest::Threads;
-use stor_rest::{Entrance, app};
 
 /// Requests under way when the process ends get this long.
 const DRAIN: Duration = Duration::from_secs(3);

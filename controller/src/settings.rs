@@ -8,11 +8,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use stor_cluster::credentials::Subject;
+use stor_cluster::policy::Policy;
 use stor_raft::PeerInfo;
 use thiserror::Error;
 use uuid::Uuid;
-
-use stor_cluster::policy::Policy;
 
 /// Version of the file this program writes, and the newest it reads.
 const FORMAT: u32 = 1;

@@ -1,10 +1,10 @@
 //! API tokens and their roles.
 
-use crate::query::{Loading, from_columns, integer};
 use serde::{Deserialize, Serialize};
 use sqlx::SqliteConnection;
 
 use super::sql;
+use crate::query::{Loading, from_columns, integer};
 
 /// What somebody with a token may do; from the second on, each may what those before it may.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]

@@ -1,11 +1,11 @@
 //! The audit log: who changed what, and the outcome.
 
-use crate::query::{Loading, from_columns, integer};
 use sqlx::SqliteConnection;
 use stor_replication::ids::{SnapshotId, VolumeId};
 
 use crate::command::Action;
 use crate::outcome::{Outcome, Reply};
+use crate::query::{Loading, from_columns, integer};
 use crate::sql;
 
 /// Entries of the audit log that are kept; the controllers' own logs have all of them.

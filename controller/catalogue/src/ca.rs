@@ -9,12 +9,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::query::{Loading, from_columns};
 use serde::{Deserialize, Serialize};
 use sqlx::SqliteConnection;
 use stor_pki::{Believed, KeyId, Revoked};
 
 use super::sql;
+use crate::query::{Loading, from_columns};
 
 /// Keys of one tenant's nodes, and of the cluster's own: those that are remembered as worth nothing, and those in use, so that
 /// there is room for each on the day it is worth nothing. Every node is told the former: 32 bytes for each.

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::query::from_columns;
 use stor_attach_token::PublicKey;
 use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
 use stor_replication::volume_row::{MemberState, VolumeRow};
@@ -12,6 +11,7 @@ use super::command::{
     Attach, ClassWish, Device, Leaving, Limits, NodeKind, PoolKind, PoolWish, Probe, Purpose, VolumeWish,
 };
 use super::scrub::{self, Scrub};
+use crate::query::from_columns;
 
 /// A node.
 #[derive(Clone, PartialEq, Eq, Debug)]

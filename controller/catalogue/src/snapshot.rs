@@ -16,7 +16,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
-use crate::query::Loading;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Error, FromRow, Row, SqliteConnection};
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
@@ -27,6 +26,7 @@ use uuid::Uuid;
 use super::command::CloneWish;
 use super::row::{ReplicaPhase, Volume, VolumePhase};
 use super::sql;
+use crate::query::Loading;
 
 type Result<T> = std::result::Result<T, Error>;
 

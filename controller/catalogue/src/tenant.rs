@@ -1,11 +1,11 @@
 //! Tenants: client clusters and teams, what they may use, and what they do.
 
-use crate::query::{Loading, Result, integer, json};
 use serde::{Deserialize, Serialize};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row, SqliteConnection};
 
 use super::sql;
+use crate::query::{Loading, Result, integer, json};
 
 /// What a tenant may have.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

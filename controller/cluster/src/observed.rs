@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use stor_catalogue::{is_above, row};
 use stor_pki::Revoked;
 use stor_proto::satellite::{
     Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotCopyState, SnapshotCopyStatus,
@@ -18,8 +19,6 @@ use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, SnapshotId, View, Volum
 use stor_replication::volume_row::VolumeRow;
 use tokio::sync::watch;
 use uuid::Uuid;
-
-use stor_catalogue::{is_above, row};
 
 /// How often a satellite reports.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stor_catalogue::feature_version::NEWEST;
+use stor_catalogue::{Action, load};
 use stor_proto::trust::members_client::MembersClient;
 use stor_proto::trust::{LevelReply, LevelRequest};
 use stor_raft::MemberInfo;
 use tonic::Status;
 
 use crate::cluster::{Cluster, Trouble};
-use stor_catalogue::{Action, load};
 
 /// Between questions to those that were not there or not as far.
 const ASK: Duration = Duration::from_secs(5);

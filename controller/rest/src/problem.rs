@@ -4,12 +4,11 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use stor_api::objects::PlacementVerdict;
 use stor_api::problem::{CONTENT_TYPE, Problem};
-use stor_cluster::operations::{Explanation, OperationError};
-use stor_replication::volume_row::Refusal;
-
 use stor_catalogue::Refused;
 use stor_catalogue::outcome::Kind;
 use stor_cluster::cluster::Trouble;
+use stor_cluster::operations::{Explanation, OperationError};
+use stor_replication::volume_row::Refusal;
 
 /// Header of answers the front may try again; never leaves the cluster.
 pub(super) const OUTCOME: &str = "x-stor-outcome";

@@ -6,12 +6,12 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use stor_api::objects::{Page, PlacementVerdict, Plan};
+use stor_catalogue::{Action, Outcome};
+use stor_cluster::cluster::Context;
 use stor_raft::HttpResponse;
 
 use super::extract::{List, Manner};
 use super::problem::Failure;
-use stor_catalogue::{Action, Outcome};
-use stor_cluster::cluster::Context;
 
 pub(super) type Answer = Result<Response, Failure>;
 

@@ -2,13 +2,12 @@
 
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{NodeKind, PoolSpec, ReplicaState, VolumeState};
+use stor_attach_token::{Asked, Keyring, PublicKey, Seconds, TrustedKey};
+use stor_pki::{Credentials, Identity, Trust};
 use stor_proto::satellite::{
     Add, ChangeView, Detach, Ejected, Remove, Restart, SnapshotCopyState, SnapshotCopyStatus, answer,
     change_view, request,
 };
-
-use stor_attach_token::{Asked, Keyring, PublicKey, Seconds, TrustedKey};
-use stor_pki::{Credentials, Identity, Trust};
 use stor_replication::ids::{Epoch, VolumeId};
 
 use crate::controllers::{cluster, diskless, node, pool, storage, trust, until};

@@ -1,7 +1,7 @@
 //! Volumes attached to this node: their engines and devices.
 //!
 //! Each has a task of its own, so that a hanging device or a slow engine holds up nobody else. What a
-//! task does is decided by [`plan`], a pure function; the rest carries it out.
+//! task does is decided by [`next_step`], a pure function; the rest carries it out.
 //!
 //! Engines are no children in lifetime: they go on when the agent ends, and the next agent finds them by
 //! their command lines and control sockets.

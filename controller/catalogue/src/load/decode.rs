@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use crate::query::{Result, json, malformed};
 use sqlx::sqlite::SqliteRow;
 use sqlx::{FromRow, Row};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
@@ -12,6 +11,7 @@ use uuid::Uuid;
 
 use super::Moving;
 use crate::command::{ClassWish, Leaving, Limits, NodeKind, PoolKind, PoolWish, Purpose};
+use crate::query::{Result, json, malformed};
 use crate::row::{
     Attachment, Class, Event, Node, Place, Pool, PoolOn, ReplicaPhase, Signer, Tombstone, Volume, VolumePhase,
 };

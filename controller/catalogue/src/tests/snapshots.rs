@@ -1,11 +1,11 @@
 //! Snapshots: made together, failed together, removed with their last copy; volumes made of them.
 
-use super::fixture::{ask, attached, change_of, of, ready, view, with_snapshot};
-use crate::audit;
 use stor_replication::ids::SnapshotId;
 use stor_replication::volume_row::SnapshotTrouble;
 
+use super::fixture::{ask, attached, change_of, of, ready, view, with_snapshot};
 use super::*;
+use crate::audit;
 use crate::snapshot::{self, CopyPhase, SnapshotPhase};
 
 async fn one(c: &mut Catalogue, id: SnapshotId) -> snapshot::Snapshot {

@@ -21,6 +21,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use sqlx::{Sqlite, SqliteConnection, Transaction};
 use stor_attach_token::Signer;
+use stor_catalogue::audit::Summary;
+use stor_catalogue::command::By;
+use stor_catalogue::{Action, Catalogue, Command, Reply, load};
 use stor_pki::{Connector, Identity};
 use stor_raft::{MemberInfo, Node, ProposeError};
 use thiserror::Error;
@@ -32,9 +35,6 @@ use tonic::transport::{Channel, Endpoint};
 use crate::credentials::Papers;
 use crate::observed::{Observations, Observed};
 use crate::policy::Policy;
-use stor_catalogue::audit::Summary;
-use stor_catalogue::command::By;
-use stor_catalogue::{Action, Catalogue, Command, Reply, load};
 
 /// A proposal without an outcome by then is reported as undecided.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(8);

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use stor_proto::satellite::{Changed, FindChanges, FromController, from_controller};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-
-use stor_proto::satellite::{Changed, FindChanges, FromController, from_controller};
 
 use super::registration_limit::News;
 

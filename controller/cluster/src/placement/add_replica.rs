@@ -1,11 +1,11 @@
 //! Where one more replica of a volume goes: the same rules as for a new volume, and those the replicas it has bring
 //! with them.
 
+use stor_catalogue::command::{self, ClassWish};
+use stor_catalogue::row::Volume;
 use stor_replication::ids::ReplicaId;
 
 use super::{Node, Placement, Refusal, Wish, place};
-use stor_catalogue::command::{self, ClassWish};
-use stor_catalogue::row::Volume;
 
 /// What was asked for beyond the volume's own rules.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

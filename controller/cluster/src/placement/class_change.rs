@@ -1,13 +1,13 @@
 //! What has to be done when a volume's rules change: replicas that fit stay, each of the others is replaced by one that does,
 //! and what is too many goes.
 
+use stor_catalogue::command::{ClassWish, Placement};
+use stor_catalogue::row::{Place, ReplicaPhase, Volume};
 use stor_replication::ids::{Milestone, ReplicaId};
 use stor_replication::volume_row::{EjectReason, Member, MemberState};
 
 use super::further;
 use super::{Asked, Node, Refusal, Wish, inventory, placed, take};
-use stor_catalogue::command::{ClassWish, Placement};
-use stor_catalogue::row::{Place, ReplicaPhase, Volume};
 
 /// One thing to do.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use stor_catalogue::Action;
+use stor_catalogue::command::{ClassWish, Leaving, NodeKind};
+use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{MAX_REPLICAS, Member, MemberState};
 
 use crate::observed::Observations;
 use crate::placement::{self, Asked};
 use crate::policy::Policy;
-use stor_catalogue::Action;
-use stor_catalogue::command::{ClassWish, Leaving, NodeKind};
-use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
 
 /// A node that is to hold nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use stor_catalogue::snapshot::Copy;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::MAX_REPLICAS;
 
 use super::{Node, Place, Refusal, Verdict, Wish, place};
-use stor_catalogue::snapshot::Copy;
 
 /// The n-th of its first replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]

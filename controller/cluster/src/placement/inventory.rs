@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::shared_filesystem::together;
-use super::{Node, Pool, Report, Wish};
-use crate::observed::Observations;
 use stor_catalogue::command::{ClassWish, Leaving, NodeKind, VolumeWish};
 use stor_catalogue::row;
 use stor_catalogue::tenant::Tenant;
+
+use super::shared_filesystem::together;
+use super::{Node, Pool, Report, Wish};
+use crate::observed::Observations;
 
 /// Replicas of a volume that does not say how many.
 pub const DEFAULT_REPLICAS: u8 = 2;

@@ -23,9 +23,9 @@ pub use inventory::{DEFAULT_REPLICAS, nodes, wish};
 use std::collections::{BTreeMap, BTreeSet};
 
 use stor_api::size::format as bytes;
+use stor_catalogue::command;
 
 use ranking::{Candidate, choose, why_not};
-use stor_catalogue::command;
 
 /// No new replica goes to a pool fuller than this, in percent of its capacity.
 pub const FULL_PERCENT: u64 = 95;

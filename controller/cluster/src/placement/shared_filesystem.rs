@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::observed::Observations;
 use stor_catalogue::row;
+
+use crate::observed::Observations;
 
 /// The pools, with what is promised on their file systems for what is promised in them.
 pub(super) fn together(mut pools: Vec<row::Pool>, seen: &Observations) -> Vec<row::Pool> {

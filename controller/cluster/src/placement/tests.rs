@@ -1,9 +1,9 @@
+use stor_catalogue::command::ClassWish;
+use stor_catalogue::snapshot::{Copy, CopyPhase};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::MemberState;
 
 use super::*;
-use stor_catalogue::command::ClassWish;
-use stor_catalogue::snapshot::{Copy, CopyPhase};
 
 const GIB: u64 = 1 << 30;
 

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use crate::operations::{OperationError, restore};
-use stor_replication::ids::SnapshotId;
-
-use crate::cluster::{Cluster, Trouble};
-use crate::policy::Timeouts;
 use stor_catalogue::command::CloneWish;
 use stor_catalogue::snapshot::{self, Snapshot, SnapshotPhase, Which};
 use stor_catalogue::{Action, Refused};
+use stor_replication::ids::SnapshotId;
+
+use crate::cluster::{Cluster, Trouble};
+use crate::operations::{OperationError, restore};
+use crate::policy::Timeouts;
 
 /// What the leader remembers between passes: since when it knows of those that failed. A new leader waits anew.
 #[derive(Debug, Default)]

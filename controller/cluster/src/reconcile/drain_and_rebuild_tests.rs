@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use stor_catalogue::Action;
+use stor_catalogue::command::Leaving;
+use stor_catalogue::row::{Node, Volume};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::MemberState;
 
@@ -12,9 +15,6 @@ use crate::observed::{OFFLINE_AFTER, Observations};
 use crate::placement;
 use crate::placement::evacuation::{Empty, Fate, nodes, steps};
 use crate::policy::Policy;
-use stor_catalogue::Action;
-use stor_catalogue::command::Leaving;
-use stor_catalogue::row::{Node, Volume};
 
 fn rows(count: usize) -> Vec<Node> {
     (1..=count).map(|n| node_row(&format!("s{n}"))).collect()

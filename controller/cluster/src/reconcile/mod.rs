@@ -24,24 +24,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::placement::evacuation;
 use futures_util::future::join_all;
+use stor_catalogue::Action;
+use stor_catalogue::ca;
+use stor_catalogue::load::{self, Which};
+use stor_catalogue::row::{Node, Volume};
+use stor_catalogue::snapshot;
 use stor_raft::Leadership;
 use tokio::sync::watch;
 
 use crate::cluster::{Cluster, Look, Trouble};
 use crate::observed::Observations;
 use crate::placement;
+use crate::placement::evacuation;
 use crate::policy::Policy;
 use clones::Clones;
 use offline_resync::Healing;
 use repair_events::Mended;
 use snapshots::Batches;
-use stor_catalogue::Action;
-use stor_catalogue::ca;
-use stor_catalogue::load::{self, Which};
-use stor_catalogue::row::{Node, Volume};
-use stor_catalogue::snapshot;
 
 /// Even when nothing moves, time does: nodes go offline by silence.
 const TICK: Duration = Duration::from_secs(1);

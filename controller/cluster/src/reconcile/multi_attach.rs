@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
-use crate::mutations::Defect;
-use crate::observed::Observations;
 use stor_catalogue::Action;
 use stor_catalogue::command::GuestChange;
 use stor_catalogue::row::{Attachment, Volume, VolumePhase};
+
+use crate::mutations::Defect;
+use crate::observed::Observations;
 
 /// What is to be done for volumes with guests.
 pub(super) fn decide(volumes: &[Volume], seen: &Observations, led: Duration) -> Vec<Action> {

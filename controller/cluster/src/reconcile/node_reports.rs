@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stor_proto::satellite::ReplicaState;
-
-use crate::observed::Observations;
 use stor_catalogue::Action;
 use stor_catalogue::load::Moving;
 use stor_catalogue::row::{Node, ReplicaPhase, Volume};
+use stor_proto::satellite::ReplicaState;
+
+use crate::observed::Observations;
 
 /// Replicas that were being made and are there, or were being removed and are gone; one command per node.
 pub(super) fn replicas(moving: &[Moving], seen: &Observations) -> Vec<Action> {

@@ -9,6 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use stor_catalogue::Action;
+use stor_catalogue::command::{Attach, Purpose};
+use stor_catalogue::row::{Volume, VolumePhase};
+use stor_catalogue::scrub::Scrub;
+use stor_catalogue::snapshot::MOST_AT_ONCE;
 use stor_proto::FULL_BELOW;
 use stor_proto::satellite::{EngineState, ReplicaState};
 use stor_replication::ids::{ReplicaId, VolumeId};
@@ -17,11 +22,6 @@ use stor_replication::volume_row::{Member, MemberState};
 use super::pending_changes::are_there;
 use crate::observed::Observations;
 use crate::policy::Timeouts;
-use stor_catalogue::Action;
-use stor_catalogue::command::{Attach, Purpose};
-use stor_catalogue::row::{Volume, VolumePhase};
-use stor_catalogue::scrub::Scrub;
-use stor_catalogue::snapshot::MOST_AT_ONCE;
 
 /// A need must last this long: a user who detaches here and attaches there comes first.
 const DELAY: Duration = Duration::from_secs(2);

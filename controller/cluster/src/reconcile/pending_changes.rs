@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use stor_catalogue::Action;
+use stor_catalogue::row::{ReplicaPhase, Volume, VolumePhase};
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{Change, MemberState, decide};
 
 use crate::observed::Observations;
-use stor_catalogue::Action;
-use stor_catalogue::row::{ReplicaPhase, Volume, VolumePhase};
 
 /// Replicas that were to go when their engine ended before it could let them. Of a volume that ended in order they go
 /// when those that stay are there; of any other, healing starts an engine.

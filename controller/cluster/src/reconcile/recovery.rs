@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::observed::Observations;
-use crate::recovery::{Findings, Standing, standing};
 use stor_catalogue::Action;
 use stor_catalogue::command::NodeKind;
 use stor_catalogue::row::{History, Node, Volume, VolumePhase};
 use stor_pki::Revoked;
+
+use crate::observed::Observations;
+use crate::recovery::{Findings, Standing, standing};
 
 /// Rows of one command.
 const BATCH: usize = 256;

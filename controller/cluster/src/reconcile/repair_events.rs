@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use stor_catalogue::Action;
 use stor_replication::ids::{ReplicaId, VolumeId};
 
 use crate::observed::Observations;
-use stor_catalogue::Action;
 
 /// Findings remembered as told. With more, the catalogue is asked again, which knows what was said.
 const MOST: usize = 4096;

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use stor_catalogue::Action;
+use stor_catalogue::row::{Class, Volume, VolumePhase};
+use stor_catalogue::scrub::Scrub;
 use stor_replication::volume_row::MemberState;
 
 use crate::observed::Observations;
 use crate::policy::Policy;
-use stor_catalogue::Action;
-use stor_catalogue::row::{Class, Volume, VolumePhase};
-use stor_catalogue::scrub::Scrub;
 
 /// One that has not ended by then is given up; the next begins when it is due.
 const OVERDUE: Duration = Duration::from_hours(14 * 24);

@@ -1,6 +1,10 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use stor_catalogue::Action;
+use stor_catalogue::command::ClassWish;
+use stor_catalogue::row::{Class, Volume};
+use stor_catalogue::scrub::{Scrub, ScrubPhase};
 use stor_replication::ids::{ReplicaId, VolumeId};
 use stor_replication::volume_row::MemberState;
 use uuid::Uuid;
@@ -8,10 +12,6 @@ use uuid::Uuid;
 use super::decide;
 use crate::policy::Policy;
 use crate::reconcile::tests::{seen, volume};
-use stor_catalogue::Action;
-use stor_catalogue::command::ClassWish;
-use stor_catalogue::row::{Class, Volume};
-use stor_catalogue::scrub::{Scrub, ScrubPhase};
 
 /// Made on the first of January, on s1 and s2.
 fn made(name: &str, number: u128) -> Volume {

@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use stor_catalogue::Action;
+use stor_catalogue::row::{ReplicaPhase, Volume};
+use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot, SnapshotPhase};
 use stor_proto::satellite::SnapshotCopyState;
 use stor_replication::ids::{ReplicaId, SnapshotId, VolumeId};
 use uuid::Uuid;
 
 use crate::observed::Observations;
-use stor_catalogue::Action;
-use stor_catalogue::row::{ReplicaPhase, Volume};
-use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot, SnapshotPhase};
 
 /// How long one may take: members have to be there and equal, and a repair after an unclean end comes first.
 const PATIENCE: Duration = Duration::from_mins(1);

@@ -1,14 +1,14 @@
 use std::sync::Arc;
 
+use stor_catalogue::command::Purpose;
+use stor_catalogue::row::{Attachment, Place};
+use stor_catalogue::snapshot::Copy;
 use stor_proto::satellite::{EngineStatus, SnapshotCopyStatus, Status};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View};
 use stor_replication::volume_row::{Member, MemberState, VolumeRow};
 
 use super::*;
 use crate::observed::Heard;
-use stor_catalogue::command::Purpose;
-use stor_catalogue::row::{Attachment, Place};
-use stor_catalogue::snapshot::Copy;
 
 fn id(n: u128) -> Uuid {
     Uuid::from_u128(n)

@@ -2,6 +2,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use stor_catalogue::Action;
+use stor_catalogue::command::{NodeKind, Purpose};
+use stor_catalogue::load::Moving;
+use stor_catalogue::row::{Attachment, CutOff, Node, Place, ReplicaPhase, Volume, VolumePhase};
 use stor_proto::satellite::{
     EngineCounters, EngineState, EngineStatus, ReplicaState, ReplicaStatus, Status, SyncProgress,
 };
@@ -12,10 +16,6 @@ use uuid::Uuid;
 use super::node_reports;
 use super::offline_resync::Healing;
 use crate::observed::{Heard, LOST_AFTER, OFFLINE_AFTER, Observations};
-use stor_catalogue::Action;
-use stor_catalogue::command::{NodeKind, Purpose};
-use stor_catalogue::load::Moving;
-use stor_catalogue::row::{Attachment, CutOff, Node, Place, ReplicaPhase, Volume, VolumePhase};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 /// How long a leader led that has heard everybody who is there.

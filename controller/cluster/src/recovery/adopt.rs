@@ -11,13 +11,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use stor_catalogue::command::{AdoptedOwner, AdoptedReplica, Adoption, Purpose};
+use stor_catalogue::row::Volume;
 use stor_proto::satellite::{ReplicaState, Stored};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::MAX_REPLICAS;
 
 use super::stale_catalogue::{Findings, Found};
-use stor_catalogue::command::{AdoptedOwner, AdoptedReplica, Adoption, Purpose};
-use stor_catalogue::row::Volume;
 
 /// What an adoption would do.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -13,13 +13,13 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use stor_catalogue::command::NodeKind;
+use stor_catalogue::is_above;
+use stor_catalogue::row::{Node, ReplicaPhase, Volume};
 use stor_proto::satellite::{EngineStatus, ReplicaState, ReplicaStatus};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
 
 use crate::observed::Observations;
-use stor_catalogue::command::NodeKind;
-use stor_catalogue::is_above;
-use stor_catalogue::row::{Node, ReplicaPhase, Volume};
 
 /// A replica that a node reports.
 #[derive(Clone, Copy, Debug)]

@@ -7,11 +7,10 @@
 use std::time::Duration;
 
 use stor_attach_token::{Seconds, SignedRight, Signer, Statement, Use};
+use stor_catalogue::row::Volume;
 use stor_replication::ids::{Epoch, SnapshotId, VolumeId};
 use stor_replication::volume_row::VolumeRow;
 use stor_replication::wire::crc32c;
-
-use stor_catalogue::row::Volume;
 
 /// How long a right opens its epoch, by the controllers' clock.
 pub const LIFE: Duration = Duration::from_mins(10);

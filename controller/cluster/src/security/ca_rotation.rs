@@ -18,6 +18,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use stor_catalogue::ca::{self, Succession};
+use stor_catalogue::{Action, Refused, load};
+use stor_host::log_limit::SharedLogLimiter;
 use stor_pki::{Authority, AuthorityError, Believed, Pin, fingerprint};
 use stor_proto::trust::members_client::MembersClient;
 use stor_proto::trust::{Succeeded, Successor};
@@ -27,9 +30,6 @@ use tonic::Status;
 
 use crate::cluster::{Cluster, Context, Look, Trouble};
 use crate::credentials::{IdentityError, Issuing};
-use stor_catalogue::ca::{self, Succession};
-use stor_catalogue::{Action, Refused, load};
-use stor_host::log_limit::SharedLogLimiter;
 
 /// Between looks while the others are asked how far they are.
 const ASK: Duration = Duration::from_secs(1);

@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use stor_catalogue::command::By;
+use stor_catalogue::{Action, load};
+use stor_host::log_limit::SharedLogLimiter;
 use stor_pki::{Authority, Believed, Caller, Identity, KeyId, PublicKey, Role, Secret};
 use stor_proto::trust as proto;
 use stor_proto::trust::members_server::{Members, MembersServer};
@@ -11,9 +14,6 @@ use crate::cluster::{Cluster, Context};
 use crate::cluster::{not_leader, trouble};
 use crate::credentials::IdentityError;
 use crate::security::ca_rotation;
-use stor_catalogue::command::By;
-use stor_catalogue::{Action, load};
-use stor_host::log_limit::SharedLogLimiter;
 
 /// The gRPC service.
 #[derive(Debug)]

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stor_attach_token::PublicKey;
+use stor_catalogue::row::Signer;
+use stor_catalogue::{Action, load};
 use stor_pki::{Caller, Role};
 use stor_proto::peer::keys_client::KeysClient;
 use stor_proto::peer::keys_server::{Keys, KeysServer};
@@ -17,8 +19,6 @@ use stor_raft::MemberInfo;
 use tonic::{Request, Response, Status};
 
 use crate::cluster::{Cluster, Trouble};
-use stor_catalogue::row::Signer;
-use stor_catalogue::{Action, load};
 
 /// Between looks at the list and at who is a member.
 const LOOK: Duration = Duration::from_secs(1);

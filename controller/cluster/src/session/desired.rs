@@ -1,16 +1,16 @@
 //! What a node should hold, from the catalogue.
 
 use sqlx::SqliteConnection;
+use stor_catalogue::load::{self, Which};
+use stor_catalogue::row::{Attachment, PoolOn, ReplicaPhase, Signer, Tombstone, Volume};
+use stor_catalogue::scrub::Scrub;
+use stor_catalogue::snapshot::{self, Copy, CopyPhase, Snapshot, SnapshotPhase, Source};
 use stor_proto::satellite as proto;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{MemberState, VolumeRow};
 
 use super::wire::{self, Addresses};
 use crate::security::attach_tokens::Issuer;
-use stor_catalogue::load::{self, Which};
-use stor_catalogue::row::{Attachment, PoolOn, ReplicaPhase, Signer, Tombstone, Volume};
-use stor_catalogue::scrub::Scrub;
-use stor_catalogue::snapshot::{self, Copy, CopyPhase, Snapshot, SnapshotPhase, Source};
 
 /// Loads the desired state of a node, with its rights; `None` when the node is not registered.
 pub async fn load(

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use stor_catalogue::load;
 use stor_pki::Caller;
 use stor_proto::LARGEST_SESSION_MESSAGE;
 use stor_proto::satellite::satellites_server::SatellitesServer;
@@ -15,7 +16,6 @@ use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 
 use crate::cluster::Cluster;
-use stor_catalogue::load;
 
 /// Largest message of a tenant's node, in bytes. It tells of what is attached there, some 400 bytes for each volume. What is read of
 /// a hostile message takes up to 200 times its size for a moment.

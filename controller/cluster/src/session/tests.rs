@@ -1,5 +1,7 @@
 use std::collections::BTreeMap;
 
+use stor_catalogue::command::{PoolKind, Purpose};
+use stor_catalogue::row::{Attachment, Place, PoolOn, ReplicaPhase, Volume};
 use stor_proto::satellite::{self as proto, change_view};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{Change, EjectReason, Member, MemberState, Refusal, VolumeRow};
@@ -7,8 +9,6 @@ use uuid::Uuid;
 
 use super::desired::desired;
 use super::wire::{self, Malformed};
-use stor_catalogue::command::{PoolKind, Purpose};
-use stor_catalogue::row::{Attachment, Place, PoolOn, ReplicaPhase, Volume};
 
 fn volume() -> Volume {
     let id = VolumeId(Uuid::from_u128(1));

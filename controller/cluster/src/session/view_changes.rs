@@ -1,5 +1,6 @@
 //! Requests of satellites: changes of a volume's view.
 
+use stor_catalogue::{Action, Outcome, Refused, is_above, load};
 use stor_proto::satellite::{self as proto, answer, request};
 use stor_replication::ids::{Epoch, VolumeId};
 use stor_replication::volume_row::{Change, Refusal, VolumeRow};
@@ -8,7 +9,6 @@ use super::desired;
 use super::wire::{self, Malformed};
 use crate::cluster::{Cluster, Trouble};
 use crate::security::attach_tokens::Issuer;
-use stor_catalogue::{Action, Outcome, Refused, is_above, load};
 
 /// The catalogue is older than what the satellite knows, or may be.
 const BEHIND: &str = "catalogue-behind";

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use stor_catalogue::command::{Probe, Seen};
+use stor_catalogue::load::eject_reason;
 use stor_proto::satellite as proto;
 use stor_replication::ids::{ConfigSeq, Epoch, Milestone, ReplicaId, ScrubRun, SnapshotId, View, VolumeId};
 use stor_replication::scrub::{Finding, ScrubEnd, ScrubReport};
 use stor_replication::volume_row::{Change, MAX_REPLICAS, MemberState, Refusal, SnapshotTrouble, VolumeRow};
 use thiserror::Error;
 use uuid::Uuid;
-
-use stor_catalogue::command::{Probe, Seen};
-use stor_catalogue::load::eject_reason;
 
 /// `host:port` of the replica servers by node.
 pub type Addresses = BTreeMap<String, String>;

@@ -1,14 +1,14 @@
 //! Nodes that are to be emptied and can't be: what is in the way.
 
 use stor_api::objects::{Check, Severity};
+use stor_catalogue::command::Leaving;
+use stor_catalogue::row::Node;
+use stor_catalogue::snapshot::{CopyPhase, Snapshot, SnapshotPhase};
 use stor_proto::satellite::SnapshotCopyState;
 
 use super::health::{Facts, check};
 use crate::observed::Observations;
 use crate::placement::evacuation::Fate;
-use stor_catalogue::command::Leaving;
-use stor_catalogue::row::Node;
-use stor_catalogue::snapshot::{CopyPhase, Snapshot, SnapshotPhase};
 
 /// Of one kind of obstacle, this many are named.
 const NAMED: usize = 3;

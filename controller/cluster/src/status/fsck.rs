@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 
 use stor_api::objects::{Check, Severity};
 use stor_api::size;
+use stor_catalogue::is_above;
+use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
+use stor_catalogue::snapshot::{CopyPhase, Snapshot, SnapshotPhase};
 use stor_proto::satellite::{ReplicaState, ReplicaStatus, SnapshotCopyState};
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, View, VolumeId};
 
 use super::health::check;
 use crate::observed::Observations;
-use stor_catalogue::is_above;
-use stor_catalogue::row::{Node, ReplicaPhase, Volume, VolumePhase};
-use stor_catalogue::snapshot::{CopyPhase, Snapshot, SnapshotPhase};
 
 /// Everything that differs, by what it is about.
 pub fn differences(

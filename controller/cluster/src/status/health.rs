@@ -8,6 +8,8 @@ use stor_api::objects::{
 };
 use stor_api::objects::{Node, Replica, Tombstone, TombstoneState, Volume};
 use stor_api::size;
+use stor_catalogue::row;
+use stor_catalogue::snapshot::Snapshot;
 use stor_replication::volume_row::EjectReason;
 
 use super::evacuation;
@@ -18,8 +20,6 @@ use super::volume::{LAST, REPLACE};
 use crate::observed::Observations;
 use crate::placement::evacuation::Step;
 use crate::security::ca_rotation::Progress;
-use stor_catalogue::row;
-use stor_catalogue::snapshot::Snapshot;
 
 /// Fill levels, in percent, from which a pool is reported; from the last on, nothing new is placed there.
 const FULL: [u128; 3] = [80, 90, 95];

@@ -7,11 +7,11 @@ use stor_api::objects::{
     Class, ClassSpec, Disk, Event, Mount, Node, NodeKind, NodeLeaving, NodeState, Orphan, Pool, PoolState,
     Severity, Transport,
 };
+use stor_catalogue::{command, row};
 use stor_proto::satellite as proto;
 
 use crate::observed::Observations;
 use crate::placement::promise_limit;
-use stor_catalogue::{command, row};
 
 /// A node.
 pub fn node(row: &row::Node, seen: &Observations) -> Node {

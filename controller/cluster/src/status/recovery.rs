@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use stor_api::objects::{Check, Severity};
+use stor_catalogue::row::VolumePhase;
 
 use super::health::{Facts, check};
 use crate::recovery::{self, Findings, Standing};
-use stor_catalogue::row::VolumePhase;
 
 /// Volumes named one by one; the rest of a long list is counted.
 const NAMED: usize = 100;

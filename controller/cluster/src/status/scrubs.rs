@@ -1,10 +1,10 @@
 //! Health checks of what scrubs found and nobody has acknowledged.
 
 use stor_api::objects::{Check, ScrubState, Severity, Volume};
-
-use super::health::check;
 use stor_catalogue::row;
 use stor_catalogue::scrub::{Scrub, ScrubPhase};
+
+use super::health::check;
 
 /// What scrubs say of all volumes.
 pub(super) fn checks(volumes: &[row::Volume]) -> Vec<Check> {

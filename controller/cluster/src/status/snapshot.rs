@@ -1,13 +1,13 @@
 //! Snapshots and their copies.
 
 use stor_api::objects::{Check, Severity, Snapshot, SnapshotCopy, SnapshotCopyState as State, SnapshotState};
+use stor_catalogue::row::Volume;
+use stor_catalogue::snapshot::{self as row, CopyPhase, SnapshotPhase};
 use stor_proto::satellite::{SnapshotCopyState as Reported, SnapshotCopyStatus};
 
 use crate::observed::Observations;
 use crate::status::evacuation::not_copied;
 use crate::status::health::check;
-use stor_catalogue::row::Volume;
-use stor_catalogue::snapshot::{self as row, CopyPhase, SnapshotPhase};
 
 /// A snapshot; `volume` is its volume, if that is still there.
 pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, seen: &Observations) -> Snapshot {

@@ -6,10 +6,10 @@ use stor_api::objects::{
     AttachmentState, Node, NodeKind, NodeState, Pool, StatusNodes, StatusPool, Volume, VolumeState,
 };
 use stor_api::size;
-
-use super::scrubs;
 use stor_catalogue::command::Purpose;
 use stor_catalogue::row;
+
+use super::scrubs;
 
 pub(super) fn count_nodes(nodes: &[Node]) -> StatusNodes {
     let mut counts = StatusNodes::default();

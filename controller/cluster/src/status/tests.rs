@@ -8,6 +8,8 @@ use stor_api::objects::{
     AttachmentState, Controller, ControllerRole, Health, NodeState, PoolState, ReplicaState, Severity,
     Status, TombstoneState, VolumeState,
 };
+use stor_catalogue::command::{NodeKind, PoolKind, PoolWish, Purpose};
+use stor_catalogue::row;
 use stor_proto::satellite::{
     EngineState, EngineStatus, PoolStatus, ReplicaState as Reported, ReplicaStatus, Status as Report,
     SyncProgress,
@@ -18,8 +20,6 @@ use uuid::Uuid;
 
 use crate::observed::{Heard, LOST_AFTER, OFFLINE_AFTER, Observations};
 use crate::status;
-use stor_catalogue::command::{NodeKind, PoolKind, PoolWish, Purpose};
-use stor_catalogue::row;
 
 mod differences;
 mod health;

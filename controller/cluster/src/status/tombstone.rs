@@ -1,10 +1,10 @@
 //! What is left of deleted volumes.
 
 use stor_api::objects::{Tombstone, TombstoneState};
+use stor_catalogue::row;
 
 use super::volume::failure;
 use crate::observed::Observations;
-use stor_catalogue::row;
 
 /// A replica of a deleted volume that its node has not removed yet.
 pub fn tombstone(row: &row::Tombstone, seen: &Observations) -> Tombstone {

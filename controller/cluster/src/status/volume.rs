@@ -4,14 +4,14 @@ use stor_api::objects::{
     Attachment, AttachmentRole, AttachmentState, Counters, Limits, Replica, ReplicaState, Scrub, ScrubState,
     Volume, VolumeState,
 };
+use stor_catalogue::command::Purpose;
+use stor_catalogue::{row, scrub as row_scrub};
 use stor_proto::satellite::{EngineState, EngineStatus, ReplicaState as Reported, ReplicaStatus};
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::MemberState;
 
 use crate::observed::{LOST_AFTER, Observations};
 use crate::recovery;
-use stor_catalogue::command::Purpose;
-use stor_catalogue::{row, scrub as row_scrub};
 
 /// A volume with all that belongs to it.
 pub fn volume(row: &row::Volume, seen: &Observations) -> Volume {

@@ -11,7 +11,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::snapshot_file::SnapshotFile;
 use openraft::storage::RaftSnapshotBuilder;
 use sqlx::{Connection, SqliteConnection};
 use tokio::sync::Mutex;
@@ -19,6 +18,7 @@ use tokio::sync::Mutex;
 use crate::applied_state;
 use crate::database::{self, CATALOGUE, DatabaseError, sqlite};
 use crate::directory::sync_directory;
+use crate::snapshot_file::SnapshotFile;
 use crate::storage_error::OrFatal;
 use crate::type_config::{LogId, Snapshot, SnapshotMeta, TypeConfig};
 

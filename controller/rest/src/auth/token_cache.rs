@@ -7,11 +7,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use stor_pki::AccessToken;
-use tokio::time::Instant;
-
 use stor_catalogue::api_token;
 use stor_cluster::cluster::Cluster;
+use stor_pki::AccessToken;
+use tokio::time::Instant;
 
 /// Between two looks of a kind.
 const PAUSE: Duration = Duration::from_millis(250);

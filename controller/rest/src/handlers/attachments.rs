@@ -6,11 +6,6 @@ use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::{Attachment, AttachmentSpec, Page};
 use stor_api::problem::Problem;
-use stor_replication::volume_row::Refusal;
-
-use crate::extract::{At, Body, List, Manner, Nothing, Params};
-use crate::problem::Failure;
-use crate::response::{Answer, created, cut, done, object, plan};
 use stor_catalogue::command::{Attach, GuestChange, Purpose};
 use stor_catalogue::load::{self, Which};
 use stor_catalogue::row::{Node, Volume, VolumePhase};
@@ -19,6 +14,11 @@ use stor_cluster::cluster::{Context, Look};
 use stor_cluster::operations::lookup::need_volume;
 use stor_cluster::recovery;
 use stor_cluster::status;
+use stor_replication::volume_row::Refusal;
+
+use crate::extract::{At, Body, List, Manner, Nothing, Params};
+use crate::problem::Failure;
+use crate::response::{Answer, created, cut, done, object, plan};
 
 /// Ways to serve a device, best first.
 const TRANSPORTS: [&str; 4] = ["ublk", "nbd", "fuse", "socket"];

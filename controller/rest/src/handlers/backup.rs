@@ -13,6 +13,9 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use stor_api::backup::{self, Description};
 use stor_api::problem::Problem;
+use stor_catalogue::api_token::Role;
+use stor_catalogue::{Catalogue, load};
+use stor_cluster::cluster::now;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use uuid::Uuid;
@@ -22,9 +25,6 @@ use crate::auth::authorize::{self, Need};
 use crate::extract::{Params, flag};
 use crate::problem::Failure;
 use crate::server::leader_proxy::Front;
-use stor_catalogue::api_token::Role;
-use stor_catalogue::{Catalogue, load};
-use stor_cluster::cluster::now;
 
 const CHUNK: usize = 256 << 10;
 /// Chunks read ahead of the connection.

@@ -6,15 +6,15 @@ use axum::http::HeaderMap;
 use axum::response::IntoResponse;
 use stor_api::objects::{Authority, AuthorityBehind, TokenRenewed};
 use stor_api::problem::Problem;
+use stor_catalogue::Action;
+use stor_catalogue::ca::authorities;
+use stor_cluster::cluster::{Context, Trouble};
+use stor_cluster::security::ca_rotation::{self, BeginError, FollowError, Progress};
 
 use crate::auth::authenticate;
 use crate::extract::{Manner, Nothing, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, change, done, plan};
-use stor_catalogue::Action;
-use stor_catalogue::ca::authorities;
-use stor_cluster::cluster::{Context, Trouble};
-use stor_cluster::security::ca_rotation::{self, BeginError, FollowError, Progress};
 
 fn shown(progress: Progress) -> Authority {
     let behind = progress.behind.into_iter().map(|behind| AuthorityBehind {

@@ -5,17 +5,17 @@ use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Class, ClassSpec, Page};
 use stor_api::problem::Problem;
-
-use super::attachments::check_transport;
-use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
-use crate::problem::Failure;
-use crate::response::{Answer, change, created, done, object, page};
 use stor_catalogue::command::ClassWish;
 use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::operations::volume_create::check_replicas;
 use stor_cluster::placement::DEFAULT_REPLICAS;
 use stor_cluster::status;
+
+use super::attachments::check_transport;
+use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
+use crate::problem::Failure;
+use crate::response::{Answer, change, created, done, object, page};
 
 /// Classes, by name.
 #[utoipa::path(get, path = "/api/v1/classes", operation_id = "classes_list", tag = "classes", params(List),

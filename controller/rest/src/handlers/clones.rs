@@ -5,8 +5,12 @@ use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{RestoreSpec, Snapshot};
 use stor_api::problem::Problem;
+use stor_catalogue::Action;
+use stor_catalogue::command::{CloneWish, NewSnapshot};
+use stor_cluster::cluster::Context;
 use stor_cluster::operations::lookup::{class_of, need_volume};
 use stor_cluster::operations::restore::wish_of;
+use stor_cluster::recovery;
 use stor_replication::ids::{Lineage, SnapshotId, VolumeId};
 use uuid::Uuid;
 
@@ -14,10 +18,6 @@ use super::snapshots::show_one;
 use crate::extract::{At, Body, Manner, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, change, done};
-use stor_catalogue::Action;
-use stor_catalogue::command::{CloneWish, NewSnapshot};
-use stor_cluster::cluster::Context;
-use stor_cluster::recovery;
 
 /// Make a volume of what another one holds at this moment. A snapshot is made for it, which goes when the volume is
 /// there; until then it says how far it is, and for a minute what went wrong.

@@ -5,14 +5,14 @@ use axum::Json;
 use axum::response::IntoResponse;
 use stor_api::objects::{Controller, ControllerRole, Page};
 use stor_api::problem::Problem;
+use stor_catalogue::Action;
+use stor_cluster::cluster::https;
+use stor_cluster::cluster::{Cluster, Context};
 use stor_raft::{MemberInfo, MembershipError};
 
 use crate::extract::{At, List, Manner, Nothing, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, cut, done, plan};
-use stor_catalogue::Action;
-use stor_cluster::cluster::https;
-use stor_cluster::cluster::{Cluster, Context};
 
 /// The controllers as the leader sees them, by name.
 pub(crate) fn controllers(cluster: &Cluster) -> Vec<Controller> {

@@ -8,14 +8,14 @@ use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
 use stor_api::objects::{JoinToken, JoinTokenSpec, MemberRole};
 use stor_api::problem::Problem;
+use stor_catalogue::Action;
+use stor_catalogue::command::NewToken;
+use stor_cluster::cluster::Context;
 use stor_pki::TokenError;
 
 use crate::extract::{Body, Manner, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, change};
-use stor_catalogue::Action;
-use stor_catalogue::command::NewToken;
-use stor_cluster::cluster::Context;
 
 /// How long a token is good: whoever installs a machine has the day for it.
 const GOOD_FOR: SignedDuration = SignedDuration::from_hours(24);

@@ -14,14 +14,14 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use stor_api::objects::{ReplicaState, Volume};
 use stor_api::problem::Problem;
+use stor_catalogue::load::{self, Which};
+use stor_cluster::cluster::{Context, Trouble};
+use stor_cluster::status;
 
 use crate::extract::{Nothing, Params};
 use crate::problem::Failure;
 use crate::response::Answer;
 use crate::server::leader_proxy::Front;
-use stor_catalogue::load::{self, Which};
-use stor_cluster::cluster::{Context, Trouble};
-use stor_cluster::status;
 
 /// As long the open ones are the same for everybody.
 const FOR: Duration = Duration::from_millis(500);

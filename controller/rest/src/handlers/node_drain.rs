@@ -4,17 +4,17 @@ use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::Node;
 use stor_api::problem::Problem;
-
-use super::nodes::show_node;
-use crate::extract::{At, Manner, Params};
-use crate::problem::Failure;
-use crate::response::{Answer, plan};
 use stor_catalogue::command::Leaving;
 use stor_catalogue::snapshot::{self, Which};
 use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::placement::evacuation;
 use stor_cluster::reconcile;
+
+use super::nodes::show_node;
+use crate::extract::{At, Manner, Params};
+use crate::problem::Failure;
+use crate::response::{Answer, plan};
 
 /// Empty a node: nothing new is placed there, each of its replicas gets another in its place and goes when that one is
 /// in sync. With `dry_run`: what is left to be done, also of a drain that is under way.

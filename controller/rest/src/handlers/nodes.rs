@@ -7,14 +7,14 @@ use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Disk, Node, NodeChange, NodeKind, NodeSpec, Page};
 use stor_api::problem::Problem;
-
-use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
-use crate::problem::Failure;
-use crate::response::{Answer, change, created, cut, done, object, page};
 use stor_catalogue::command::{self, NodeWish};
 use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::status;
+
+use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
+use crate::problem::Failure;
+use crate::response::{Answer, change, created, cut, done, object, page};
 
 /// All nodes, by name.
 #[utoipa::path(get, path = "/api/v1/nodes", operation_id = "nodes_list", tag = "nodes", params(List),

@@ -3,14 +3,14 @@
 use axum::Extension;
 use stor_api::objects::{Mount, Orphan, OrphanRemoval, Page};
 use stor_api::problem::Problem;
+use stor_catalogue::load;
+use stor_cluster::cluster::Context;
+use stor_cluster::status;
 use stor_proto::satellite::{RemoveOrphans, from_controller};
 
 use crate::extract::{At, Body, List, Manner, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, cut, done, plan};
-use stor_catalogue::load;
-use stor_cluster::cluster::Context;
-use stor_cluster::status;
 
 /// Names in one request.
 const MOST: usize = 10_000;

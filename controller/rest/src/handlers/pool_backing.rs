@@ -1,13 +1,13 @@
 //! Where a new pool is to be: the three ways to say it, and whether the disks named may be taken.
 
 use stor_api::objects::PoolSpec;
-use stor_proto::satellite::Disk;
-
-use crate::problem::Failure;
 use stor_catalogue::command::{Consent, Device, DiskIdentity, PoolKind, PoolWish};
 use stor_catalogue::load;
 use stor_cluster::cluster::Context;
 use stor_cluster::status;
+use stor_proto::satellite::Disk;
+
+use crate::problem::Failure;
 
 /// Disks of one pool; LVM could do more.
 const MOST_DEVICES: usize = 64;

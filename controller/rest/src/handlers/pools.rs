@@ -5,16 +5,16 @@ use axum::http::StatusCode;
 use stor_api::name;
 use stor_api::objects::{Page, Pool, PoolChange, PoolSpec};
 use stor_api::problem::Problem;
+use stor_catalogue::command::{PoolKind, PoolWish};
+use stor_catalogue::{Action, load, row};
+use stor_cluster::cluster::{Context, Look};
+use stor_cluster::status;
 
 use super::pool_backing;
 use super::tenants::need_tenant;
 use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, change, created, cut, done, object};
-use stor_catalogue::command::{PoolKind, PoolWish};
-use stor_catalogue::{Action, load, row};
-use stor_cluster::cluster::{Context, Look};
-use stor_cluster::status;
 
 /// Thin volumes are promised more than there is; this much, unless another limit is given.
 const OVERPROVISION_MILLI: u64 = 20_000;

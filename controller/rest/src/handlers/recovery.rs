@@ -10,17 +10,17 @@ use axum::response::IntoResponse;
 use stor_api::name;
 use stor_api::objects::{CatalogueInfo, Volume, VolumeAdoption};
 use stor_api::problem::Problem;
+use stor_catalogue::{Action, load, row};
+use stor_cluster::cluster::{Context, Look};
+use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::recovery::{self, Adopting, Cannot, Findings, Standing};
+use stor_cluster::status;
 use stor_replication::ids::VolumeId;
 use uuid::Uuid;
 
 use crate::extract::{At, Body, Manner, Nothing, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, object, plan};
-use stor_catalogue::{Action, load, row};
-use stor_cluster::cluster::{Context, Look};
-use stor_cluster::operations::lookup::need_volume;
-use stor_cluster::recovery::{self, Adopting, Cannot, Findings, Standing};
-use stor_cluster::status;
 
 /// A volume that was just locked: its nodes are given this long to say what its replicas hold.
 const TOLD_WITHIN: Duration = Duration::from_secs(10);

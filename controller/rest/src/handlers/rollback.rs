@@ -7,14 +7,6 @@ use axum::http::StatusCode;
 use stor_api::objects::Volume;
 use stor_api::problem::Problem;
 use stor_api::size;
-use stor_proto::satellite::ReplicaState;
-use stor_replication::ids::{Lineage, ReplicaId};
-use uuid::Uuid;
-
-use super::volumes::show_volume;
-use crate::extract::{At, Manner, Params};
-use crate::problem::Failure;
-use crate::response::{Answer, change};
 use stor_catalogue::command::RollBack;
 use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot};
 use stor_catalogue::{Action, load, row};
@@ -23,6 +15,14 @@ use stor_cluster::observed::Observations;
 use stor_cluster::operations::lookup::need_snapshot;
 use stor_cluster::operations::lookup::need_volume;
 use stor_cluster::recovery;
+use stor_proto::satellite::ReplicaState;
+use stor_replication::ids::{Lineage, ReplicaId};
+use uuid::Uuid;
+
+use super::volumes::show_volume;
+use crate::extract::{At, Manner, Params};
+use crate::problem::Failure;
+use crate::response::{Answer, change};
 
 /// Make a detached volume what a snapshot of it holds. What it held is lost once that is done; snapshots stay.
 #[utoipa::path(post, path = "/api/v1/snapshots/{volume}/{name}/rollback", operation_id = "snapshots_rollback",

@@ -4,15 +4,15 @@ use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::{ScrubSpec, Volume};
 use stor_api::problem::Problem;
+use stor_catalogue::Action;
+use stor_cluster::cluster::Context;
+use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::recovery;
 
 use super::volumes::show_volume;
 use crate::extract::{At, Body, Manner, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, change};
-use stor_catalogue::Action;
-use stor_cluster::cluster::Context;
-use stor_cluster::operations::lookup::need_volume;
-use stor_cluster::recovery;
 
 /// Less would never end, more is as good as none.
 const RATES: std::ops::RangeInclusive<u64> = (64 << 10)..=(64 << 30);

@@ -5,15 +5,15 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use stor_api::objects::{SnapshotBlocks, SnapshotPart};
 use stor_api::problem::Problem;
+use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot, SnapshotPhase};
+use stor_cluster::cluster::Context;
+use stor_cluster::operations::lookup::need_snapshot;
 use stor_proto::satellite::FindChanges;
 use stor_replication::ids::ReplicaId;
 
 use crate::extract::{At, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, object};
-use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot, SnapshotPhase};
-use stor_cluster::cluster::Context;
-use stor_cluster::operations::lookup::need_snapshot;
 
 /// Since when, and from where on.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]

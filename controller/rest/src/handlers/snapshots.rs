@@ -9,20 +9,20 @@ use axum::response::IntoResponse;
 use stor_api::name;
 use stor_api::objects::{Page, Snapshot, SnapshotsSpec};
 use stor_api::problem::Problem;
+use stor_catalogue::command::NewSnapshot;
+use stor_catalogue::snapshot::{self, MOST_AT_ONCE, Which};
+use stor_catalogue::{Action, Outcome, load};
+use stor_cluster::cluster::{Context, Look};
 use stor_cluster::operations::lookup::need_snapshot;
+use stor_cluster::operations::lookup::need_volume;
+use stor_cluster::recovery;
+use stor_cluster::status;
 use stor_replication::ids::SnapshotId;
 use uuid::Uuid;
 
 use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, change, created, cut, done, object, plan};
-use stor_catalogue::command::NewSnapshot;
-use stor_catalogue::snapshot::{self, MOST_AT_ONCE, Which};
-use stor_catalogue::{Action, Outcome, load};
-use stor_cluster::cluster::{Context, Look};
-use stor_cluster::operations::lookup::need_volume;
-use stor_cluster::recovery;
-use stor_cluster::status;
 
 async fn shown(look: &mut Look, rows: &[snapshot::Snapshot]) -> Result<Vec<Snapshot>, Failure> {
     let ids: BTreeSet<String> = rows.iter().map(|row| row.volume.to_string()).collect();

@@ -7,14 +7,14 @@ use axum::response::IntoResponse;
 use stor_api::name;
 use stor_api::objects::{JoinToken, MemberRole, Page, Tenant, TenantChange, TenantSpec};
 use stor_api::problem::Problem;
-
-use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
-use crate::problem::Failure;
-use crate::response::{Answer, change, created, done, object, page};
 use stor_catalogue::Action;
 use stor_catalogue::command::NewToken;
 use stor_catalogue::tenant::{self, TenantWish};
 use stor_cluster::cluster::{Context, Look};
+
+use crate::extract::{At, Body, IfMatch, List, Manner, Nothing, Params};
+use crate::problem::Failure;
+use crate::response::{Answer, change, created, done, object, page};
 
 /// Pools of one tenant.
 const MOST_POOLS: usize = 256;

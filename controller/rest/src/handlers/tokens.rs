@@ -8,15 +8,15 @@ use jiff::{SignedDuration, Timestamp};
 use stor_api::name;
 use stor_api::objects::{Audited, NewToken, Page, Token, TokenRole, TokenSpec};
 use stor_api::problem::Problem;
+use stor_catalogue::Action;
+use stor_catalogue::api_token::{self, ApiToken, NewApiToken, Role};
+use stor_catalogue::audit;
+use stor_cluster::cluster::Context;
 use stor_pki::AccessToken;
 
 use crate::extract::{At, Body, IfMatch, List, Manner, Params};
 use crate::problem::Failure;
 use crate::response::{Answer, change, done, page};
-use stor_catalogue::Action;
-use stor_catalogue::api_token::{self, ApiToken, NewApiToken, Role};
-use stor_catalogue::audit;
-use stor_cluster::cluster::Context;
 
 /// Longest life of a token that has an end, days.
 const LONGEST: u32 = 3650;

@@ -10,12 +10,6 @@ use axum::response::IntoResponse;
 use stor_api::objects::{Deletion, Page, Tombstone, Volume};
 use stor_api::problem::Problem;
 use stor_api::size;
-use stor_replication::volume_row::Refusal;
-
-use super::volumes::show_volume;
-use crate::extract::{At, IfMatch, List, Manner, Params};
-use crate::problem::{Failure, NOT_FOUND};
-use crate::response::{Answer, change, cut, done, plan};
 use stor_catalogue::command::ForcedDelete;
 use stor_catalogue::load;
 use stor_catalogue::{Action, Refused, row};
@@ -23,6 +17,12 @@ use stor_cluster::cluster::{Context, Look};
 use stor_cluster::operations::lookup::need_volume;
 use stor_cluster::recovery;
 use stor_cluster::status;
+use stor_replication::volume_row::Refusal;
+
+use super::volumes::show_volume;
+use crate::extract::{At, IfMatch, List, Manner, Params};
+use crate::problem::{Failure, NOT_FOUND};
+use crate::response::{Answer, change, cut, done, plan};
 
 /// Views that moved between looking and proposing before a forced delete is given up.
 const ATTEMPTS: u32 = 8;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::response::unpacked;
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use stor_api::objects::CatalogueInfo;
+use stor_cluster::cluster::Cluster;
 use stor_raft::{ForwardError, Header, HttpRequest, HttpResponse, LARGEST_ANSWER, PeerHandler};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -24,7 +24,7 @@ use crate::auth::token_cache::Door;
 use crate::limits::admission::{self, Room};
 use crate::limits::per_client::Guests;
 use crate::problem::{Failure, OUTCOME, Outcome};
-use stor_cluster::cluster::Cluster;
+use crate::response::unpacked;
 
 /// A request without an outcome by then fails: long enough for an election and the retry after it. It fails sooner
 /// when no election can succeed.

@@ -11,6 +11,9 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::{self, Stream};
 use serde::Deserialize;
+use stor_catalogue::api_token::Role;
+use stor_catalogue::load;
+use stor_cluster::status;
 use stor_raft::{HttpRequest, HttpResponse};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
@@ -21,9 +24,6 @@ use crate::extract::query;
 use crate::limits::admission::Room;
 use crate::limits::per_client::Guest;
 use crate::problem::Failure;
-use stor_catalogue::api_token::Role;
-use stor_catalogue::load;
-use stor_cluster::status;
 
 /// What satellites report moves answers without moving the catalogue, and is known to the leader only.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);

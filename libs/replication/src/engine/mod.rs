@@ -37,7 +37,6 @@ use crate::bitmap::Bitmap;
 use crate::ids::{Epoch, IoId, OpId, ReplicaId, VolumeId};
 use crate::time::Time;
 use crate::volume_row::VolumeRow;
-
 use io::Io;
 use io::dirty_regions::Tracker;
 use io::locks::Locks;

@@ -1,8 +1,7 @@
 //! The small payloads: what a replica tells of itself when it is opened, and the roster it stores.
 
-use crate::reader::Reader;
-
 use crate::ids::{CacheId, ConfigSeq, Epoch, Lineage, Loss, OpId, ReplicaId, View};
+use crate::reader::Reader;
 use crate::volume_row::MAX_REPLICAS;
 
 /// A replica's answer to [`crate::wire::Kind::Open`].

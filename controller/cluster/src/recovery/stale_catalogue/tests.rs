@@ -9,7 +9,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::recovery::{Adopting, Cannot, adoption};
+use stor_catalogue::command::Purpose;
+use stor_catalogue::row::{Attachment, Place};
 use stor_proto::satellite::{EngineStatus, ReplicaStatus, Status, Stored};
 use stor_replication::ids::{Lineage, Milestone};
 use stor_replication::volume_row::{Member, MemberState, VolumeRow};
@@ -17,8 +18,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::observed::Heard;
-use stor_catalogue::command::Purpose;
-use stor_catalogue::row::{Attachment, Place};
+use crate::recovery::{Adopting, Cannot, adoption};
 
 const HISTORY: &str = "h1";
 const ID: VolumeId = VolumeId(Uuid::from_u128(1));

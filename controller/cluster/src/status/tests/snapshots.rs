@@ -1,12 +1,12 @@
 //! Snapshots and their copies.
 
+use stor_catalogue::command::Leaving;
+use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot, SnapshotPhase};
 use stor_proto::satellite::{SnapshotCopyState, SnapshotCopyStatus};
 use stor_replication::ids::SnapshotId;
 
 use super::*;
 use crate::placement::evacuation::{Fate, Step};
-use stor_catalogue::command::Leaving;
-use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot, SnapshotPhase};
 
 /// Snapshot db1@a, which s1 has and s2 is to get.
 fn held() -> Snapshot {

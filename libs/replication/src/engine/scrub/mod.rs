@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use super::io::locks::Holder;
 use super::resync::copy::Reason;
-
 use super::{Command, Engine, Phase};
 use crate::digest::{self, Digests};
 use crate::ids::{ReplicaId, ScrubRun, View};
@@ -34,7 +33,6 @@ use crate::range::{BLOCK, ByteRange, SECTOR};
 use crate::scrub::{Finding, MOST_FOUND, ScrubAsk, ScrubEnd, ScrubReport};
 use crate::time::Time;
 use crate::volume_row::{Change, MemberState};
-
 use repair::small;
 
 /// How long writers wait for a look at most. A disk that is busy reads 256 KiB in a tenth of it.
