@@ -1,5 +1,9 @@
 //! The gRPC messages between Stor's daemons, generated from the `.proto` files of this folder.
 
+mod features;
+
+pub use features::Features;
+
 /// Largest message of a satellite's session, in bytes, either way: what a node should hold and what it does are told whole every
 /// time. Room for some 100,000 replicas, or 500,000 copies of snapshots.
 pub const LARGEST_SESSION_MESSAGE: usize = 64 << 20;

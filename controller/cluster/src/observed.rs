@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use stor_catalogue::{is_above, row};
 use stor_pki::Revoked;
+use stor_proto::Features;
 use stor_proto::satellite::{
     Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotCopyState, SnapshotCopyStatus,
     Status,
@@ -42,6 +43,8 @@ pub struct Heard {
     pub at: Instant,
     /// When, for people.
     pub time: String,
+    /// The session features that the node and this controller share.
+    pub features: Features,
     /// Pools by name.
     pub pools: BTreeMap<String, PoolStatus>,
     /// Pools that were taken away and that it can't give back.
@@ -97,6 +100,7 @@ impl Heard {
             mended_pools,
             at,
             time,
+            features: Features::default(),
             pools: status
                 .pools
                 .into_iter()

@@ -171,6 +171,7 @@ fn hello(name: &str) -> Hello {
             transport("fuse", false, "load the module fuse"),
             transport("socket", true, ""),
         ],
+        ..Hello::default()
     }
 }
 

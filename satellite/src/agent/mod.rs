@@ -145,6 +145,8 @@ pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> R
         boot_id: boot_id.clone(),
         data_address: data_address(&options, server.as_ref())?,
         transports: transports::probe(options.transports.as_deref()),
+        features: stor_proto::Features::SUPPORTED.bits(),
+        process: uuid::Uuid::new_v4().to_string(),
     };
     for probe in hello.transports.iter().filter(|probe| !probe.available) {
         tracing::info!(

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use futures_util::Stream;
 use stor_attach_token::Seconds;
 use stor_pki::{Caller, Identity, KeyId, Role};
+use stor_proto::Features;
 use stor_proto::satellite::satellites_server::Satellites;
 use stor_proto::satellite::{
     Believe, Desired, FromController, FromSatellite, Hello, Welcome, from_controller, from_satellite,
@@ -150,6 +151,7 @@ async fn run(
         cluster,
         node: &hello.node,
         key,
+        features: Features::shared_with(hello.features),
         foreign: row.tenant.is_some(),
         out,
         requests: Arc::new(Semaphore::new(if row.tenant.is_some() {
@@ -232,6 +234,8 @@ struct Session<'a> {
     node: &'a str,
     /// With which it came.
     key: &'a KeyId,
+    /// What both sides support.
+    features: Features,
     /// It is a tenant's.
     foreign: bool,
     out: &'a Outgoing,
@@ -275,6 +279,7 @@ impl Session<'_> {
             heartbeat_ms: u32::try_from(HEARTBEAT.as_millis()).unwrap_or(u32::MAX),
             generation: history.generation,
             history: history.id.to_string(),
+            features: self.features.bits(),
         };
         self.send(from_controller::Kind::Welcome(welcome.clone())).await?;
         let mut papers = self.cluster.papers.changes();
@@ -345,9 +350,11 @@ impl Session<'_> {
                         ..stor_proto::satellite::Status::default()
                     };
                 }
-                self.cluster
-                    .observed
-                    .hear(self.node, Heard::new(status, Instant::now(), now()));
+                let heard = Heard {
+                    features: self.features,
+                    ..Heard::new(status, Instant::now(), now())
+                };
+                self.cluster.observed.hear(self.node, heard);
                 Ok(())
             }
             Some(from_satellite::Kind::Request(request)) => {

@@ -245,6 +245,7 @@ fn of_what_a_node_says_of_itself_only_so_much_is_written() {
         boot_id: long.clone(),
         data_address: long,
         transports: vec![probe; 1000],
+        ..proto::Hello::default()
     });
     let written = serde_json::to_string(&seen).unwrap().len();
     assert!(written < 16 << 10, "{written} bytes");

@@ -1,0 +1,32 @@
+//! Feature negotiation for the satellite session.
+//!
+//! The satellite lists its features in `Hello`, and the controller answers in `Welcome` with those that both
+//! sides support. Release 0.1.0 sends neither field, which reads as no features. A new field that the other side
+//! may safely ignore needs no feature. Anything that the other side must act on does.
+
+/// A set of session features. A bit is never reused.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Features(u64);
+
+impl Features {
+    /// The satellite reports the state of its engines' replica connections and of its state directory.
+    pub const FAULT_REPORTS: Self = Self(1);
+
+    /// Every feature of this version.
+    pub const SUPPORTED: Self = Self(Self::FAULT_REPORTS.0);
+
+    /// The features that this version shares with a peer that announced `bits`.
+    pub fn shared_with(bits: u64) -> Self {
+        Self(bits & Self::SUPPORTED.0)
+    }
+
+    /// Whether all of `features` are in the set.
+    pub fn contains(self, features: Self) -> bool {
+        self.0 & features.0 == features.0
+    }
+
+    /// The value of the protobuf field.
+    pub fn bits(self) -> u64 {
+        self.0
+    }
+}
