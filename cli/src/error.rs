@@ -127,7 +127,11 @@ impl From<Error> for Failure {
             Error::TimedOut { tried: list, .. } if has_no_majority(list) => {
                 Self::new(exit, "the controllers have no majority")
                     .why(tried(list))
-                    .help("start the controllers that are down or repair the network between them; volumes in use go on meanwhile")
+                    .help(
+                        "start the controllers that are down or repair the network between them; if they have new \
+                         addresses, restart them with `stor-controller run --seed NEW-PEER-ADDRESS-OF-ANOTHER` \
+                         (\"Changing addresses\" in docs/operations.md); volumes in use go on meanwhile",
+                    )
             }
             Error::TimedOut {
                 after, tried: list, ..

@@ -120,7 +120,7 @@ statements! {
     NODES_ONLINE = "SELECT name FROM nodes WHERE online = 1";
     INSERT_NODE = "INSERT INTO nodes (name, address, kind, properties, transports, desired, revision, tenant) \
         VALUES (?, ?, ?, ?, '[]', ?, ?, ?)";
-    UPDATE_NODE_PROPERTIES = "UPDATE nodes SET properties = ?, revision = ? WHERE name = ?";
+    UPDATE_NODE = "UPDATE nodes SET address = ?, properties = ?, revision = ? WHERE name = ?";
     UPDATE_NODE_SEEN = "UPDATE nodes SET data_address = ?, version = ?, boot_id = ?, transports = ?, revision = ? \
         WHERE name = ?";
     UPDATE_NODE_ONLINE = "UPDATE nodes SET online = ?, offline_since = ? WHERE name = ?";

@@ -194,7 +194,14 @@ impl<A: Application> Peer for PeerService<A> {
             id,
             incarnation,
             initialized,
+            process: String::new(),
         }))
+    }
+
+    async fn announce(&self, _: Request<proto::Member>) -> Result<Response<proto::AnnounceReply>, Status> {
+        Err(Status::unimplemented(
+            "this controller does not support address changes",
+        ))
     }
 
     async fn forward(&self, request: Request<HttpRequest>) -> Result<Response<HttpResponse>, Status> {

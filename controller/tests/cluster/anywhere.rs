@@ -128,6 +128,7 @@ fn action(random: &mut Random, index: u64) -> Action {
             name: node(random),
             expect: None,
             properties: BTreeMap::from([("zone".into(), random.below(9).to_string())]),
+            address: None,
         },
         12 => Action::DoubtVolumes {
             seen: vec![(volume, view(random))],

@@ -147,6 +147,8 @@ pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> R
         transports: transports::probe(options.transports.as_deref()),
         features: stor_proto::Features::SUPPORTED.bits(),
         process: uuid::Uuid::new_v4().to_string(),
+        // The session sets it.
+        duplicate: false,
     };
     for probe in hello.transports.iter().filter(|probe| !probe.available) {
         tracing::info!(

@@ -105,7 +105,7 @@ pub(crate) struct Place {
     /// A pool for each mount point under this directory of the node, named after it: NAME-MOUNT, or MOUNT without NAME
     #[arg(long, value_name = "PATH", conflicts_with_all = ["lvm_thin", "device"])]
     discover: Option<String>,
-    /// Use a thin pool in a volume group that Stor did not make
+    /// Use a thin pool in a volume group that Stor did not make, or one that was this pool in a cluster that is gone
     #[arg(long, requires = "lvm_thin", conflicts_with = "device")]
     adopt: bool,
     /// Overwrite partitions, signatures and data on the disks; asks first

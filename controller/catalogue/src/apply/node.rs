@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::tombstone::left_behind;
 use super::{Apply, Done, Weight, expect_revision, json};
 use crate::command::{NodeKind, NodeWish, Seen};
+use crate::feature_version::FAULT_RECOVERY;
 use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
 use crate::query::integer;
@@ -59,10 +60,15 @@ impl Apply<'_> {
         name: &str,
         expect: Option<u64>,
         changes: &BTreeMap<String, String>,
+        address: Option<&str>,
     ) -> Done {
         let node = self.need_node(name).await?;
         let object = Object::new(Kind::Node, name);
         expect_revision(&object, expect, node.revision)?;
+        // An older controller ignores the field, and all must apply the entry alike.
+        let address = address
+            .filter(|_| self.level >= FAULT_RECOVERY)
+            .unwrap_or(&node.address);
         let mut properties = node.properties.clone();
         for (key, value) in changes {
             if value.is_empty() {
@@ -71,25 +77,30 @@ impl Apply<'_> {
                 properties.insert(key.clone(), value.clone());
             }
         }
-        if properties == node.properties {
+        if properties == node.properties && address == node.address {
             return Ok(Outcome::Unchanged);
         }
         if self.dry {
             return Ok(Outcome::Changed);
         }
-        sqlx::query(sql::UPDATE_NODE_PROPERTIES)
+        sqlx::query(sql::UPDATE_NODE)
+            .bind(address)
             .bind(json(&properties)?)
             .bind(integer(self.index))
             .bind(name)
             .execute(&mut *self.conn)
             .await?;
-        self.event(
-            Weight::Info,
-            "node-changed",
-            &object,
-            &format!("Properties of node {name} were changed."),
-        )
-        .await?;
+        if properties != node.properties {
+            let message = format!("Properties of node {name} were changed.");
+            self.event(Weight::Info, "node-changed", &object, &message)
+                .await?;
+        }
+        if address != node.address {
+            let old = &node.address;
+            let message = format!("The address of node {name} was changed from {old} to {address}.");
+            self.event(Weight::Info, "node-changed", &object, &message)
+                .await?;
+        }
         Ok(Outcome::Changed)
     }
 

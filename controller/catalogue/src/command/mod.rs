@@ -181,6 +181,9 @@ pub enum Action {
         expect: Option<u64>,
         /// Values to set.
         properties: BTreeMap<String, String>,
+        /// The new address. Not before [`crate::feature_version::FAULT_RECOVERY`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        address: Option<String>,
     },
     /// Forgets a node that holds nothing.
     DeleteNode {

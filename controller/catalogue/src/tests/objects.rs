@@ -184,6 +184,7 @@ async fn revisions_guard_changes() {
         name: "s1".into(),
         expect,
         properties: BTreeMap::from([("zone".into(), String::new()), ("rack".into(), "7".into())]),
+        address: None,
     };
     assert!(matches!(
         c.run(set(Some(9))).await,

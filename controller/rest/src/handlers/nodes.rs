@@ -117,6 +117,7 @@ pub(super) async fn set(
         name: name.clone(),
         expect,
         properties: wanted.properties,
+        address: None,
     };
     change(&ctx, manner, action, step, |_| {
         show_node(&ctx, &name, StatusCode::OK)

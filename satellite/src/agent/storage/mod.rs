@@ -97,7 +97,7 @@ impl Storage {
 
     /// Begins to make it so.
     pub fn set(&mut self, desired: &Desired) {
-        if !desired.keep || desired.history != self.desired.history {
+        if desired.keep != self.desired.keep || desired.history != self.desired.history {
             self.pools.values_mut().for_each(|slot| slot.search = None);
         }
         self.desired = desired.clone();
@@ -225,16 +225,17 @@ impl Storage {
         if !leaving && let Err(error) = self.known.begin(&spec, revision) {
             tracing::warn!(pool, %error, "a pool is made without being on record");
         }
-        let known: Option<BTreeSet<Key>> = self
-            .desired
-            .keep
-            .then(|| self.desired.replicas.keys().copied().collect());
+        let known: BTreeSet<Key> = self.desired.replicas.keys().copied().collect();
         tokio::task::spawn_blocking(move || {
             let outcome = if leaving {
                 Outcome::Retired(keeper.retire(&spec, &opener))
             } else {
                 let looked = keeper.look(&spec, &boot, &opener, &task).map(Box::new);
-                let search = known.and_then(|known| keeper.search(&known));
+                let search = match looked.as_ref().map(|report| report.orphans.as_deref()) {
+                    // An unknown replica would be among the orphans.
+                    Ok(Some([])) => Some(Search::new()),
+                    _ => keeper.search(&known),
+                };
                 Outcome::Looked(looked, search)
             };
             // The agent ends when nobody listens.
@@ -362,7 +363,9 @@ impl Storage {
                 return Ok(());
             }
             Outcome::Looked(report, search) => {
-                slot.search = search.filter(|_| self.desired.keep);
+                // Only a job that began before the catalogue was restored lists orphans, and its search is outdated.
+                let outdated = self.desired.keep && report.as_ref().is_ok_and(|one| one.orphans.is_some());
+                slot.search = search.filter(|_| !outdated);
                 report
             }
         };
@@ -448,7 +451,7 @@ impl Storage {
     /// Whether every pool was looked through for replicas that nobody asked for.
     pub fn is_searched(&self) -> bool {
         let whole = |slot: &Slot| slot.search.is_some() && matches!(slot.last, Some(Ok(_)));
-        self.desired.keep && self.pools.values().all(|slot| slot.leaving || whole(slot))
+        self.pools.values().all(|slot| slot.leaving || whole(slot))
     }
 }
 

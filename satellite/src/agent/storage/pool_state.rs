@@ -43,7 +43,7 @@ pub(super) struct Slot {
     measured: Option<(Instant, Usage)>,
     /// What is to be removed of what belongs to nothing.
     pub(super) remove: Vec<String>,
-    /// What is in it that nobody asked for; while that is wanted to be known, and once it was looked for.
+    /// What is in it that nobody asked for, once it was looked for.
     pub(super) search: Option<Search>,
 }
 

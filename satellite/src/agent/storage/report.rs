@@ -311,6 +311,7 @@ fn found(key: Key, pool: &str, superblock: &Result<Superblock, String>) -> proto
             status.stored_epoch = superblock.view.epoch.0;
             status.stored_config = superblock.view.config.0;
             status.stored = Some(told(&superblock.into(), pool));
+            status.found_milestone = Some(superblock.milestone.0);
         }
         Err(error) => {
             status.state = proto::ReplicaState::Failed.into();

@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::command::Lvm;
 use super::destroy::Disks;
 use super::health::{is_whole, missing};
-use super::report::{self, Lv};
+use super::report::{self, Group, Lv};
 use super::thin_volumes::{OURS, ThinRoom};
 use super::{Device, Thin, ThinError};
 use crate::pool::disk::fingerprint::Consent;
@@ -305,7 +305,18 @@ pub(super) fn take(
     if !lv.zeroes {
         return Err(ThinError::NotZeroing { group, pool });
     }
-    let id = whose_is(lv, room, spec, opener)?;
+    let id = match whose_is(lv, room, spec, opener) {
+        Err(ThinError::Used {
+            node,
+            used_as,
+            cluster: Some(former),
+            ..
+        }) if thin.adopt && opener.known.is_none() && node == opener.node && used_as == spec.name => {
+            change_cluster(room, &found, &former, opener)?;
+            lv.tagged("stor.id").and_then(|id| Uuid::try_parse(id).ok())
+        }
+        other => other?,
+    };
     let ours = id.is_some() || whose(spec, opener).iter().all(|tag| found.has(tag));
     if !ours && !thin.adopt {
         return Err(ThinError::Foreign { group });
@@ -324,6 +335,23 @@ pub(super) fn take(
         room.change("vgchange", &["--deltag", MAKING, &group])?;
     }
     Ok(id)
+}
+
+/// Tags a pool of the cluster `former` as this cluster's. The pool's own tag goes last, so that an interrupted change
+/// is repeated.
+fn change_cluster(room: &ThinRoom, group: &Group, former: &str, opener: &Opener) -> Result<(), ThinError> {
+    let [old, new] = [former, &opener.cluster].map(|id| format!("stor.cluster={id}"));
+    if group.has(&old) {
+        room.change("vgchange", &["--deltag", &old, "--addtag", &new, &room.group])?;
+    }
+    let full = format!("{}/{}", room.group, room.pool);
+    room.change("lvchange", &["--deltag", &old, "--addtag", &new, &full])?;
+    tracing::warn!(
+        pool = full,
+        former,
+        "the thin pool was taken over from another cluster"
+    );
+    Ok(())
 }
 
 fn not_thin(group: String, pool: String, found: &str) -> ThinError {

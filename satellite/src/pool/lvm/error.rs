@@ -102,7 +102,7 @@ pub enum ThinError {
         disks: String,
     },
     /// Another pool's.
-    #[error("{group}/{pool} is pool {used_as} of node {node}{}", cluster.as_ref().map_or_else(String::new, |id| format!(" of cluster {id}")))]
+    #[error("{group}/{pool} is pool {used_as} of node {node}{}", cluster.as_ref().map_or_else(String::new, |id| format!(" of cluster {id}; if that cluster is gone, create the pool under the same node and pool name with --adopt")))]
     Used {
         /// The volume group.
         group: String,

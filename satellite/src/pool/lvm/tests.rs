@@ -622,6 +622,36 @@ fn an_empty_disk_needs_no_name_that_lasts() {
 }
 
 #[test]
+fn a_pool_of_a_lost_cluster_is_taken_over_with_consent_under_the_same_names() {
+    let machine = Machine::new();
+    let room = machine.room(LIMIT);
+    let id = make(&room, &thin(), &disk(None, None)).unwrap();
+    let take = |adopt, node: &str, cluster: &str, known| {
+        let there = Thin {
+            devices: Vec::new(),
+            adopt,
+            ..thin()
+        };
+        let opener = Opener {
+            node: node.to_owned(),
+            cluster: cluster.to_owned(),
+            known,
+            ..opener()
+        };
+        create::take(&room, &there, &spec(&there), &opener)
+    };
+    let is_refused = |taken: Result<Uuid, ThinError>| matches!(taken, Err(ThinError::Used { .. }));
+    assert!(is_refused(take(false, "s1", "d", None)));
+    assert!(is_refused(take(true, "s2", "d", None)));
+    assert_eq!(take(true, "s1", "d", None).unwrap(), id);
+    assert_eq!(take(false, "s1", "d", Some(id)).unwrap(), id);
+    let group = report::group(&room.lvm, &room.group).unwrap().unwrap();
+    assert_eq!(group.tagged("stor.cluster"), Some("d"));
+    // The former cluster's own consent does not take it back.
+    assert!(is_refused(take(true, "s1", "c", Some(id))));
+}
+
+#[test]
 fn a_pool_of_another_node_or_cluster_is_refused_and_one_that_is_away_is_not_made_anew() {
     let machine = Machine::new();
     let room = machine.room(LIMIT);
