@@ -1,9 +1,8 @@
 //! Block devices: taking one for oneself, and giving space of a thin volume back.
 //!
-//! A thin volume has no holes to punch (`fallocate` answers `EOPNOTSUPP`). What it has is the discard of whole
-//! chunks, which read as zeroes afterwards; the kernel passes over a chunk that is discarded in part, so that
-//! such parts are overwritten with zeroes here. That makes a discard read the same on every replica. What reads as
-//! zeroes already is left alone: in a chunk that was never written, or that a snapshot shares, zeroes would take space.
+//! A thin volume has no holes to punch (`fallocate` answers `EOPNOTSUPP`). It can discard whole chunks, but the
+//! kernel skips partial chunks and may skip whole ones without an error. [`free`] therefore checks the result
+//! and overwrites what is left, so that a discarded range reads as zeroes on every replica.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -16,19 +15,21 @@ use nix::libc;
 use rustix::fs::fstat;
 
 use crate::buffer::Buf;
+use crate::thin_volume::ThinState;
+use crate::zeroing::overwrite_data;
 
 mod call {
     //! `include/uapi/linux/fs.h`
     nix::ioctl_write_ptr_bad!(discard, nix::request_code_none!(0x12, 119), [u64; 2]);
     nix::ioctl_none_bad!(reread_partitions, nix::request_code_none!(0x12, 95));
-    nix::ioctl_write_ptr_bad!(zero_out, nix::request_code_none!(0x12, 127), [u64; 2]);
 }
 
 /// Zeroes written at a time where a device is wiped.
 const WIPED_AT_ONCE: usize = 1 << 20;
 
-/// Read at a time where it is looked for zeroes.
-const READ_AT_ONCE: u64 = 1 << 20;
+/// A discarded range of at most this size is always read back, which is about as fast as asking the device
+/// mapper about it.
+const ALWAYS_READ_BACK: u64 = 256 << 10;
 
 /// A device that is written out in less had nothing to be written, or little.
 const LITTLE_LEFT: Duration = Duration::from_millis(100);
@@ -116,52 +117,36 @@ pub fn open_exclusive(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Overwrites a range with zeroes; of a thin volume it takes space.
-pub fn zero(fd: impl AsFd, offset: u64, len: u64) -> io::Result<()> {
-    let range = [offset, len];
-    // SAFETY: the argument is an array of two numbers, as the call wants it; the descriptor is open.
-    unsafe { call::zero_out(fd.as_fd().as_raw_fd(), &raw const range) }?;
-    Ok(())
-}
-
-/// Gives a range back, where a device takes discards in chunks of `chunk` bytes; what else in it does not read as zeroes is
-/// overwritten with them. See [`Reactor::discard`](crate::Reactor::discard).
+/// Makes a range read as zeroes and discards the whole chunks in it. `chunk` is the device's discard
+/// granularity in bytes, or 0 if it takes no discards. Fails if data is left that cannot be overwritten.
 pub fn free(fd: BorrowedFd<'_>, offset: u64, len: u64, chunk: u64) -> io::Result<()> {
     let end = offset
         .checked_add(len)
         .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?;
-    let whole = whole_chunks(offset, end, chunk);
-    let Some((from, to)) = whole else {
-        return clear(fd, offset, end, chunk);
+    let before = (len > ALWAYS_READ_BACK).then(|| ThinState::of(fd)).flatten();
+    if before.is_some_and(|state| state.is_unmapped_from(offset)) {
+        return Ok(());
+    }
+    let Some((from, to)) = whole_chunks(offset, end, chunk) else {
+        return overwrite_data(fd, offset, end);
     };
     let range = [from, to - from];
     // SAFETY: the argument is an array of two numbers, as the call wants it; the descriptor is open.
     match unsafe { call::discard(fd.as_raw_fd(), &raw const range) } {
         Ok(_) => {}
-        Err(nix::errno::Errno::EOPNOTSUPP) => return clear(fd, offset, end, chunk),
+        Err(nix::errno::Errno::EOPNOTSUPP) => return overwrite_data(fd, offset, end),
         Err(errno) => return Err(errno.into()),
     }
-    clear(fd, offset, from, chunk)?;
-    clear(fd, to, end, chunk)
-}
-
-/// Overwrites what does not read as zeroes, in pieces that are each in one chunk.
-fn clear(fd: BorrowedFd<'_>, mut from: u64, to: u64, chunk: u64) -> io::Result<()> {
-    let most = to.saturating_sub(from).min(READ_AT_ONCE);
-    let mut buf = Buf::new(usize::try_from(most).unwrap_or(0));
-    while from < to {
-        let next = from.saturating_add(1).checked_next_multiple_of(chunk);
-        let end = to.min(from + READ_AT_ONCE).min(next.unwrap_or(u64::MAX));
-        let len = end - from;
-        buf.set_len(usize::try_from(len).unwrap_or(0));
-        // What can't be read is written: that mends it.
-        let read = rustix::io::pread(fd, &mut *buf, from);
-        if read != Ok(buf.len()) || buf.iter().any(|byte| *byte != 0) {
-            zero(fd, from, len)?;
-        }
-        from = end;
+    let is_unmapped = before.is_some_and(|before| {
+        ThinState::of(fd)
+            .is_some_and(|after| after.is_unmapped_from(from) || before.discard_found_nothing(after, chunk))
+    });
+    if is_unmapped {
+        overwrite_data(fd, offset, from)?;
+        overwrite_data(fd, to, end)
+    } else {
+        overwrite_data(fd, offset, end)
     }
-    Ok(())
 }
 
 /// The whole chunks within a range, from and to.

@@ -14,6 +14,8 @@ const SIZE: usize = 12;
 const START: usize = 16;
 const COUNT: usize = 20;
 const FLAGS: usize = 28;
+const EVENTS: usize = 32;
+const DEVICE: usize = 40;
 const NAME: usize = 48;
 const MOST_NAME: usize = 128;
 /// The first version of the call that these offsets are of; the kernel takes any of the same major version.
@@ -71,6 +73,28 @@ pub struct Mapped {
     pub suspended: bool,
     /// What it is made of; nothing while somebody is about to change that.
     pub targets: Vec<Target>,
+}
+
+/// The status of one mapped device.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Status {
+    /// The number of events that its targets have raised.
+    pub(crate) events: u32,
+    pub(crate) targets: Vec<Target>,
+}
+
+/// Returns the status of the mapped device with this device number.
+pub(crate) fn status(device: u64) -> io::Result<Status> {
+    let answer = ask(&File::open(CONTROL)?, "", |control, buffer| {
+        let field = buffer.iter_mut().skip(DEVICE);
+        field.zip(device.to_ne_bytes()).for_each(|(to, from)| *to = from);
+        // SAFETY: as in `all`.
+        unsafe { call::status(control.as_raw_fd(), buffer.as_mut_ptr()) }
+    })?;
+    Ok(Status {
+        events: number(&answer, EVENTS),
+        targets: targets(&answer),
+    })
 }
 
 /// Whether a file that can't be opened stands for a driver that the kernel does not have.

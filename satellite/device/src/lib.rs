@@ -19,7 +19,9 @@ pub mod nbddev;
 mod netlink;
 pub mod process;
 pub mod reactor;
+mod thin_volume;
 pub mod ublk;
+mod zeroing;
 
 pub use buffer::{Buf, BufPool, Shared};
 pub use reactor::{Choice, Completion, Fd, Outcome, Piece, Reactor, ReactorError, Sync, Waker};
