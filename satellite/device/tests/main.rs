@@ -5,4 +5,5 @@
 mod common;
 mod devices;
 mod files;
+mod pools;
 mod sockets;

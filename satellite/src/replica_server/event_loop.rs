@@ -578,8 +578,15 @@ impl Loop<'_> {
             source,
         };
         let (pre_sync, chunk, mended) = (files.pre_sync, files.chunk, files.mended);
-        let data = self.reactor.register(files.data).map_err(register)?;
-        let meta = self.reactor.register(files.meta).map_err(register)?;
+        let pool = pool_of(&spec);
+        let data = self
+            .reactor
+            .register_in_pool(files.data, &pool)
+            .map_err(register)?;
+        let meta = self
+            .reactor
+            .register_in_pool(files.meta, &pool)
+            .map_err(register)?;
         let mut served = Served::new(spec, core, (data, meta), chunk, pre_sync);
         served.mended = mended;
         self.slots.insert(key, Slot::Served(Box::new(served)));

@@ -1,10 +1,10 @@
-//! A few threads that do disk operations for the epoll backend, where a file is always "ready" and blocks, and for
-//! io_uring those that it has no operation for.
+//! Threads for disk operations that block: all of them with the epoll backend, and zeroing with io_uring.
 //!
-//! Threads start when there is work for them and none idle, stay until the reactor is dropped, and report
+//! Each pool has its own threads for each [`DiskClass`], so a pool that hangs blocks no other pool, and
+//! zeroing blocks no read or write. Threads start on demand, stay until the reactor is dropped, and report
 //! through the reactor's [`Waker`].
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -12,22 +12,32 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, fallocate, fdatasync};
-use rustix::io::{ReadWriteFlags, pread, pwrite, pwritev2};
+use rustix::io::{Errno, ReadWriteFlags, pread, pwrite, pwritev2};
 
-use super::op::{OpId, Sync};
+use super::fair_queue::{FairQueue, Limits};
+use super::op::{DiskClass, Kind, Op, OpId, Sync};
+use super::slot::Slot;
 use super::waker::Waker;
 
-/// Enough to keep one disk busy; the queue behind them is bounded by the reactor's limit of operations.
-const THREADS: usize = 4;
+const STACK_SIZE: usize = 128 << 10;
 
-/// Work for a thread. `start` and `fd` stay valid until the result was taken: see [`DiskPool::submit`].
-pub(super) struct Job {
-    pub(super) id: OpId,
-    pub(super) fd: RawFd,
-    pub(super) work: Work,
+/// The threads that one file may occupy, and that one pool has.
+fn thread_limits(class: DiskClass) -> Limits {
+    let (per_file, total) = match class {
+        DiskClass::Transfer => (4, 16),
+        DiskClass::Zeroing => (4, 8),
+    };
+    Limits { per_file, total }
 }
 
-pub(super) enum Work {
+/// Work for a thread. Its memory and `fd` stay valid until the result was taken: see [`DiskThreads::submit`].
+struct Job {
+    id: OpId,
+    fd: RawFd,
+    work: Work,
+}
+
+enum Work {
     Read {
         start: *mut u8,
         len: usize,
@@ -55,28 +65,41 @@ pub(super) enum Work {
     },
 }
 
-// SAFETY: the pointers lead into buffers that nobody touches until the result is taken (DiskPool::submit).
+// SAFETY: the pointers lead into buffers that nobody touches until the result is taken (DiskThreads::submit).
 unsafe impl Send for Job {}
 
-pub(super) struct DiskPool {
+/// The threads of all pools.
+pub(super) struct DiskThreads {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
 
 struct Shared {
     state: Mutex<State>,
-    work_came: Condvar,
     work_ended: Condvar,
     waker: Waker,
 }
 
+/// The index of a pool, and a class.
+type LaneId = (usize, DiskClass);
+
 #[derive(Default)]
 struct State {
-    jobs: VecDeque<Job>,
+    lanes: BTreeMap<LaneId, Lane>,
     done: Vec<(OpId, io::Result<usize>)>,
-    idle: usize,
     busy: usize,
     stopping: bool,
+}
+
+/// The queue and the threads of one class in one pool. The reactor's limit of operations bounds the queue.
+struct Lane {
+    jobs: FairQueue<Job>,
+    threads: usize,
+    /// Threads that sleep and were not woken yet.
+    idle: usize,
+    /// Wake-ups that no thread has taken yet.
+    wakeups: usize,
+    work_came: Arc<Condvar>,
 }
 
 impl Shared {
@@ -86,11 +109,10 @@ impl Shared {
     }
 }
 
-impl DiskPool {
+impl DiskThreads {
     pub(super) fn new(waker: Waker) -> Self {
         let shared = Shared {
             state: Mutex::default(),
-            work_came: Condvar::new(),
             work_ended: Condvar::new(),
             waker,
         };
@@ -100,27 +122,47 @@ impl DiskPool {
         }
     }
 
-    /// Queues a job. Whoever calls this keeps the job's descriptor open and its memory alive and untouched
-    /// until [`DiskPool::take_done`] returned its result or [`DiskPool::stop`] said that all threads are through.
-    pub(super) fn submit(&mut self, job: Job) -> io::Result<()> {
+    /// Queues a disk operation. The caller keeps the descriptor open and the operation's memory alive and
+    /// untouched until [`DiskThreads::take_done`] returned its result or [`DiskThreads::stop`] returned true.
+    pub(super) fn submit(&mut self, id: OpId, op: &mut Op, slot: &Slot) -> io::Result<()> {
+        let fd = slot.raw().ok_or(Errno::BADF)?;
+        let (class, work) = op.kind.disk_class().zip(disk_work(op)).ok_or(Errno::INVAL)?;
+        let (lane_id, limits) = ((slot.pool, class), thread_limits(class));
         let mut state = self.shared.lock();
-        let starved = state.jobs.len() >= state.idle;
-        if starved && self.threads.len() < THREADS {
-            let shared = Arc::clone(&self.shared);
-            let name = format!("stor-disk-{}", self.threads.len());
-            match std::thread::Builder::new()
-                .name(name)
-                .stack_size(64 << 10)
-                .spawn(move || serve(&shared))
-            {
-                Ok(thread) => self.threads.push(thread),
-                Err(error) if self.threads.is_empty() => return Err(error),
+        let lane = state.lanes.entry(lane_id).or_insert_with(|| Lane {
+            jobs: FairQueue::new(limits),
+            threads: 0,
+            idle: 0,
+            wakeups: 0,
+            work_came: Arc::default(),
+        });
+        // A job above the limit of its file is taken by a thread that finishes an earlier one.
+        let needs_thread = lane.jobs.is_below_limit(op.slot);
+        let mut wake = None;
+        if needs_thread && lane.idle > 0 {
+            lane.idle -= 1;
+            lane.wakeups += 1;
+            wake = Some(Arc::clone(&lane.work_came));
+        } else if needs_thread && lane.threads < limits.total {
+            let (shared, work_came) = (Arc::clone(&self.shared), Arc::clone(&lane.work_came));
+            let spawned = std::thread::Builder::new()
+                .name(format!("stor-disk-{}", self.threads.len()))
+                .stack_size(STACK_SIZE)
+                .spawn(move || serve(&shared, lane_id, &work_came));
+            match spawned {
+                Ok(thread) => {
+                    lane.threads += 1;
+                    self.threads.push(thread);
+                }
+                Err(error) if lane.threads == 0 => return Err(error),
                 Err(error) => tracing::warn!(%error, "cannot start one more disk thread"),
             }
         }
-        state.jobs.push_back(job);
+        lane.jobs.push(op.slot, Job { id, fd, work });
         drop(state);
-        self.shared.work_came.notify_one();
+        if let Some(work_came) = wake {
+            work_came.notify_one();
+        }
         Ok(())
     }
 
@@ -131,13 +173,16 @@ impl DiskPool {
         }
     }
 
-    /// Drops what is queued and waits for what is running; whether all threads let go in time.
+    /// Cancels what is queued and waits for what is running; whether all threads let go in time.
     pub(super) fn stop(&mut self, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
         let mut state = self.shared.lock();
         state.stopping = true;
-        state.jobs.clear();
-        self.shared.work_came.notify_all();
+        let State { lanes, done, .. } = &mut *state;
+        for lane in lanes.values_mut() {
+            done.extend(lane.jobs.drain().map(|job| (job.id, Err(Errno::CANCELED.into()))));
+            lane.work_came.notify_all();
+        }
         while state.busy > 0 {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -156,40 +201,96 @@ impl DiskPool {
     }
 }
 
-fn serve(shared: &Shared) {
+fn serve(shared: &Shared, lane_id: LaneId, work_came: &Condvar) {
     let mut state = shared.lock();
-    loop {
-        if let Some(job) = state.jobs.pop_front() {
-            state.busy += 1;
-            drop(state);
-            let result = perform(&job);
-            state = shared.lock();
-            state.busy -= 1;
-            state.done.push((job.id, result));
-            shared.waker.wake();
-            if state.stopping {
-                shared.work_ended.notify_all();
-            }
-        } else if state.stopping {
+    while !state.stopping {
+        let Some(lane) = state.lanes.get_mut(&lane_id) else {
             return;
-        } else {
-            state.idle += 1;
+        };
+        let Some((file, job)) = lane.jobs.start() else {
+            lane.idle += 1;
             // Endless on purpose: a thread without work has nothing else to do, and `stop` ends it.
-            state = shared
-                .work_came
-                .wait(state)
+            state = work_came
+                .wait_while(state, |state| !state.stopping && !state.take_wakeup(lane_id))
                 .unwrap_or_else(PoisonError::into_inner);
-            state.idle -= 1;
+            continue;
+        };
+        state.busy += 1;
+        drop(state);
+        let result = perform(&job);
+        state = shared.lock();
+        state.busy -= 1;
+        if let Some(lane) = state.lanes.get_mut(&lane_id) {
+            lane.jobs.finish(file);
         }
+        state.done.push((job.id, result));
+        shared.waker.wake();
+    }
+    shared.work_ended.notify_all();
+}
+
+impl State {
+    fn take_wakeup(&mut self, lane_id: LaneId) -> bool {
+        let lane = self.lanes.get_mut(&lane_id).filter(|lane| lane.wakeups > 0);
+        lane.map(|lane| lane.wakeups -= 1).is_some()
     }
 }
 
+fn disk_work(op: &mut Op) -> Option<Work> {
+    Some(match &mut op.kind {
+        Kind::ReadAt {
+            buf,
+            offset,
+            len,
+            done,
+        } => {
+            let room = buf.get_mut(*done..*len).unwrap_or_default();
+            Work::Read {
+                start: room.as_mut_ptr(),
+                len: room.len(),
+                offset: *offset + *done as u64,
+            }
+        }
+        Kind::WriteAt {
+            data,
+            range,
+            offset,
+            done,
+            sync,
+        } => {
+            let rest = data.get(range.start + *done..range.end).unwrap_or_default();
+            let offset = *offset + *done as u64;
+            Work::Write {
+                start: rest.as_ptr(),
+                len: rest.len(),
+                offset,
+                sync: *sync,
+            }
+        }
+        Kind::Datasync => Work::Datasync,
+        Kind::PunchHole { offset, len } => Work::PunchHole {
+            offset: *offset,
+            len: *len,
+        },
+        Kind::ZeroRange { offset, len } => Work::ZeroRange {
+            offset: *offset,
+            len: *len,
+        },
+        Kind::Discard { offset, len, chunk } => Work::Discard {
+            offset: *offset,
+            len: *len,
+            chunk: *chunk,
+        },
+        _ => return None,
+    })
+}
+
 fn perform(job: &Job) -> io::Result<usize> {
-    // SAFETY: the descriptor stays open until our result is taken (DiskPool::submit).
+    // SAFETY: the descriptor stays open until our result is taken (DiskThreads::submit).
     let fd = unsafe { BorrowedFd::borrow_raw(job.fd) };
     match job.work {
         Work::Read { start, len, offset } => {
-            // SAFETY: initialised memory of `len` bytes that nobody else touches meanwhile (DiskPool::submit).
+            // SAFETY: initialised memory of `len` bytes that nobody else touches meanwhile (DiskThreads::submit).
             let room = unsafe { std::slice::from_raw_parts_mut(start, len) };
             Ok(pread(fd, room, offset)?)
         }
@@ -199,7 +300,7 @@ fn perform(job: &Job) -> io::Result<usize> {
             offset,
             sync,
         } => {
-            // SAFETY: initialised memory of `len` bytes that nobody writes to meanwhile (DiskPool::submit).
+            // SAFETY: initialised memory of `len` bytes that nobody writes to meanwhile (DiskThreads::submit).
             let data = unsafe { std::slice::from_raw_parts(start, len) };
             Ok(match sync {
                 Sync::No => pwrite(fd, data, offset)?,
@@ -207,13 +308,17 @@ fn perform(job: &Job) -> io::Result<usize> {
             })
         }
         Work::Datasync => Ok(fdatasync(fd).map(|()| 0)?),
-        Work::PunchHole { offset, len } => Ok(fallocate(
-            fd,
-            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
-            offset,
-            len,
-        )
-        .map(|()| 0)?),
+        Work::PunchHole { offset, len } => {
+            let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            match fallocate(fd, mode, offset, len) {
+                Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
+                    let size = u64::try_from(rustix::fs::fstat(fd)?.st_size).unwrap_or(0);
+                    let end = offset.saturating_add(len).min(size);
+                    crate::zeroing::overwrite_data(fd, offset, end).map(|()| 0)
+                }
+                result => Ok(result.map(|()| 0)?),
+            }
+        }
         Work::Discard { offset, len, chunk } => crate::blockdev::free(fd, offset, len, chunk).map(|()| 0),
         Work::ZeroRange { offset, len } => Ok(fallocate(
             fd,

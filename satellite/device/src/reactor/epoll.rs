@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::net::{self, RecvFlags, SendAncillaryBuffer, SendFlags, SocketFlags};
 
 use super::core::Core;
-use super::disk::{DiskPool, Job, Work};
+use super::disk::DiskThreads;
 use super::op::{Kind, Op, OpId, Return};
 use super::segment::{Outgoing, PARTS_AT_ONCE};
 use super::slot::Slot;
@@ -34,7 +34,7 @@ pub(super) struct Epoll {
     set: OwnedFd,
     waker: Waker,
     events: Vec<epoll::Event>,
-    disk: DiskPool,
+    disk: DiskThreads,
     disk_done: Vec<(OpId, io::Result<usize>)>,
     quick_turns: u32,
 }
@@ -52,7 +52,7 @@ impl Epoll {
         .map_err(|e| ReactorError::SetUpEpoll(e.into()))?;
         Ok(Self {
             set,
-            disk: DiskPool::new(waker.clone()),
+            disk: DiskThreads::new(waker.clone()),
             waker,
             events: Vec::with_capacity(EVENTS),
             disk_done: Vec::new(),
@@ -62,7 +62,7 @@ impl Epoll {
 
     /// Whether a started operation is in a thread's hands; anything else can be completed right away.
     pub(super) fn is_running(core: &Core, id: OpId) -> bool {
-        core.ops.get(id).is_some_and(|op| is_disk(&op.kind))
+        core.ops.get(id).is_some_and(|op| op.kind.disk_class().is_some())
     }
 
     /// Takes a descriptor that is being closed out of the set.
@@ -181,12 +181,8 @@ impl Epoll {
         let Some(slot) = core.slots.at(op.slot) else {
             return;
         };
-        if let Some(work) = disk_work(op) {
-            let queued = match slot.raw() {
-                Some(fd) => self.disk.submit(Job { id, fd, work }),
-                None => Err(Errno::BADF.into()),
-            };
-            if let Err(error) = queued {
+        if op.kind.disk_class().is_some() {
+            if let Err(error) = self.disk.submit(id, op, slot) {
                 core.settle(id, Err(error), out);
             }
             return;
@@ -270,72 +266,11 @@ impl Epoll {
     }
 }
 
-fn is_disk(kind: &Kind) -> bool {
-    matches!(
-        kind,
-        Kind::ReadAt { .. }
-            | Kind::WriteAt { .. }
-            | Kind::Datasync
-            | Kind::PunchHole { .. }
-            | Kind::ZeroRange { .. }
-            | Kind::Discard { .. }
-    )
-}
-
 fn is_reading(kind: &Kind) -> bool {
     matches!(
         kind,
         Kind::Accept | Kind::Recv { .. } | Kind::ReadStream { .. } | Kind::PollIn
     )
-}
-
-fn disk_work(op: &mut Op) -> Option<Work> {
-    Some(match &mut op.kind {
-        Kind::ReadAt {
-            buf,
-            offset,
-            len,
-            done,
-        } => {
-            let room = buf.get_mut(*done..*len).unwrap_or_default();
-            Work::Read {
-                start: room.as_mut_ptr(),
-                len: room.len(),
-                offset: *offset + *done as u64,
-            }
-        }
-        Kind::WriteAt {
-            data,
-            range,
-            offset,
-            done,
-            sync,
-        } => {
-            let rest = data.get(range.start + *done..range.end).unwrap_or_default();
-            let offset = *offset + *done as u64;
-            Work::Write {
-                start: rest.as_ptr(),
-                len: rest.len(),
-                offset,
-                sync: *sync,
-            }
-        }
-        Kind::Datasync => Work::Datasync,
-        Kind::PunchHole { offset, len } => Work::PunchHole {
-            offset: *offset,
-            len: *len,
-        },
-        Kind::ZeroRange { offset, len } => Work::ZeroRange {
-            offset: *offset,
-            len: *len,
-        },
-        Kind::Discard { offset, len, chunk } => Work::Discard {
-            offset: *offset,
-            len: *len,
-            chunk: *chunk,
-        },
-        _ => return None,
-    })
 }
 
 /// The system call of an operation. Never one of a disk.

@@ -8,10 +8,14 @@
 //! Operations own their memory until they complete, so nothing can be freed under the kernel's hands.
 //! Deadlines of operations are the caller's business: close the descriptor and its operations come back.
 //! Order between operations is not promised; whoever needs it waits for the first before starting the second.
+//!
+//! Disk operations queue by pool ([`Reactor::register_in_pool`]), where the files take turns. Operations on
+//! sockets and streams never wait for them.
 
 mod core;
 mod disk;
 mod epoll;
+mod fair_queue;
 mod gather;
 mod op;
 mod ring;
@@ -24,6 +28,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
@@ -42,10 +47,8 @@ pub use self::slot::Fd;
 pub use self::waker::Waker;
 pub use segment::{INLINE_MAX, Inline, Piece};
 
-/// Operations that move data and are under way at the same time; more wait their turn inside.
-pub const MAX_MOVING: usize = 4096;
-
-/// Operations accepted altogether, waiting and under way; one more completes with `ENOBUFS`.
+/// Operations accepted for one pool, and for all sockets and streams together, waiting and under way. One more
+/// completes with `ENOBUFS`.
 pub const MAX_OPS: usize = 65_536;
 
 /// Which backend to use.
@@ -198,6 +201,25 @@ impl Reactor {
         Ok(self.core.slots.insert(fd))
     }
 
+    /// As [`Reactor::register`], for a file or block device in the pool of this name. Each pool has its own
+    /// queue, limits and threads, so one that is slow or hangs does not delay the others.
+    pub fn register_in_pool(&mut self, fd: OwnedFd, pool: &Path) -> io::Result<Fd> {
+        let fd = self.register(fd)?;
+        let known = self.core.named_pools();
+        let pool = self.core.pool_named(pool);
+        if let Some(slot) = self.core.slots.get_mut(fd) {
+            slot.pool = pool;
+        }
+        let pools = self.core.named_pools();
+        // A single pool has the kernel's workers to itself.
+        if pools > known.max(1)
+            && let Backend::Uring(ring) = &self.backend
+        {
+            ring.allow_workers_for(pools);
+        }
+        Ok(fd)
+    }
+
     /// The descriptor behind a name, to ask or set what sockets and files have (addresses, buffer sizes).
     /// Reading from it or changing its blocking mode would disturb the reactor.
     pub fn descriptor(&mut self, fd: Fd) -> Option<BorrowedFd<'_>> {
@@ -345,14 +367,13 @@ impl Reactor {
         self.core.admit(fd, token, Kind::Datasync);
     }
 
-    /// Frees a range of a file; it reads as zeroes afterwards and the size stays.
+    /// Frees a range of a file; it reads as zeroes afterwards and the size stays. Where the file system
+    /// cannot punch holes, the data in the range is overwritten with zeroes.
     pub fn punch_hole(&mut self, fd: Fd, offset: u64, len: u64, token: u64) {
         self.core.admit(fd, token, Kind::PunchHole { offset, len });
     }
 
-    /// Frees a range of a block device whose discarded chunks read as zeroes (a thin volume): whole chunks of
-    /// `chunk` bytes are given back, what is left of others is overwritten with zeroes unless it reads so. `chunk` 0: all of
-    /// it is.
+    /// Frees a range of a thin volume; it reads as zeroes afterwards. See [`crate::blockdev::free`].
     pub fn discard(&mut self, fd: Fd, offset: u64, len: u64, chunk: u64, token: u64) {
         self.core.admit(fd, token, Kind::Discard { offset, len, chunk });
     }

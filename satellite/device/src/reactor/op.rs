@@ -87,19 +87,33 @@ pub(super) enum Kind {
     Driver(DriverCommand),
 }
 
+/// Disk operations that queue together. Zeroing is apart because one request may take as long as thousands
+/// of writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DiskClass {
+    /// Reads, writes and flushes.
+    Transfer,
+    /// Discards, hole punches and zeroed ranges. They run on threads with both backends.
+    Zeroing,
+}
+
 impl Kind {
-    /// Whether it may wait for the other side as long as it likes; such operations are not counted against
-    /// those that move data.
-    pub(super) fn is_idle(&self) -> bool {
-        matches!(
-            self,
+    /// The class of a disk operation; `None` for one on a socket or stream.
+    pub(super) fn disk_class(&self) -> Option<DiskClass> {
+        match self {
+            Self::ReadAt { .. } | Self::WriteAt { .. } | Self::Datasync => Some(DiskClass::Transfer),
+            Self::PunchHole { .. } | Self::ZeroRange { .. } | Self::Discard { .. } => {
+                Some(DiskClass::Zeroing)
+            }
             Self::Accept
-                | Self::Connect { .. }
-                | Self::Recv { .. }
-                | Self::ReadStream { .. }
-                | Self::PollIn
-                | Self::Driver(_)
-        )
+            | Self::Connect { .. }
+            | Self::Recv { .. }
+            | Self::Send { .. }
+            | Self::ReadStream { .. }
+            | Self::WriteStream { .. }
+            | Self::PollIn
+            | Self::Driver(_) => None,
+        }
     }
 
     /// What the caller gets back: its buffer, or an emptied vector of pieces for the reactor to reuse.

@@ -69,7 +69,6 @@ pub(super) fn check(ring: &IoUring) -> Result<(), ReactorError> {
         (opcode::Write::CODE, "write"),
         (opcode::Writev::CODE, "writev"),
         (opcode::Fsync::CODE, "fsync"),
-        (opcode::Fallocate::CODE, "fallocate"),
         (opcode::PollAdd::CODE, "poll"),
         (opcode::AsyncCancel::CODE, "cancel"),
     ] {

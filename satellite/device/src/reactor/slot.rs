@@ -51,6 +51,8 @@ pub(super) struct Slot {
     /// Operations that need the descriptor to stay open.
     pub(super) ops: u32,
     pub(super) closing: bool,
+    /// The index of the pool in which its disk operations queue.
+    pub(super) pool: usize,
     /// A send is in flight: a second one would mix its bytes into the first.
     pub(super) sending: bool,
     /// The last receive left bytes behind, so the next one will find some at once (io_uring).

@@ -15,10 +15,10 @@ use io_uring::types::{FsyncFlags, SubmitArgs, Timespec};
 use io_uring::{IoUring, cqueue, opcode, types};
 use nix::libc;
 
-use super::core::Core;
-use super::disk::{DiskPool, Job, Work};
+use super::core::{Core, TRANSFER_LIMITS};
+use super::disk::DiskThreads;
 use super::gather::Gathers;
-use super::op::{Kind, OpId, Return, Sync};
+use super::op::{DiskClass, Kind, OpId, Return, Sync};
 use super::ring::{GENERATIONS, Generation, check};
 use super::segment::{Outgoing, PARTS_AT_ONCE};
 use super::waker::Waker;
@@ -34,10 +34,6 @@ const CANCEL: u64 = WAKE | 1;
 /// "Wait for readiness first": IORING_RECVSEND_POLL_FIRST.
 const POLL_FIRST: u16 = 1;
 
-const FALLOC_KEEP_SIZE: i32 = 0x01;
-const FALLOC_PUNCH_HOLE: i32 = 0x02;
-const FALLOC_ZERO_RANGE: i32 = 0x10;
-
 pub(super) struct Uring {
     ring: IoUring,
     waker: Waker,
@@ -50,8 +46,8 @@ pub(super) struct Uring {
     poll_first: bool,
     reaped: Vec<(u64, i32, u32)>,
     gathers: Gathers,
-    /// For what the ring has no operation for.
-    disk: DiskPool,
+    /// For zeroing.
+    disk: DiskThreads,
     disk_done: Vec<(OpId, io::Result<usize>)>,
 }
 
@@ -72,7 +68,7 @@ impl Uring {
         check(&ring)?;
         Ok(Self {
             ring,
-            disk: DiskPool::new(waker.clone()),
+            disk: DiskThreads::new(waker.clone()),
             disk_done: Vec::new(),
             waker,
             wake_count: Box::new(0),
@@ -83,6 +79,18 @@ impl Uring {
             reaped: Vec::new(),
             gathers: Gathers::default(),
         })
+    }
+
+    /// Allows the kernel a worker for every transfer that this many pools can have in the ring.
+    ///
+    /// The kernel runs operations that would block, such as flushes, on workers that all files share. With its
+    /// default limit of four for each processor, a pool that hangs would occupy them all.
+    pub(super) fn allow_workers_for(&self, pools: usize) {
+        let workers = length(pools.saturating_mul(TRANSFER_LIMITS.total));
+        // The second limit is for sockets; 0 leaves it unchanged.
+        if let Err(error) = self.ring.submitter().register_iowq_max_workers(&mut [workers, 0]) {
+            tracing::warn!(%error, "cannot raise io_uring's worker limit; a pool that hangs may delay the others");
+        }
     }
 
     /// Asks for an operation to end early. Its completion comes in any case.
@@ -130,8 +138,11 @@ impl Uring {
         }
         while core.has_ready() && self.room()? {
             let Some(id) = core.next() else { break };
-            if let Some(job) = discard(core, id) {
-                if let Err(error) = self.disk.submit(job) {
+            if let Some(op) = core.ops.get_mut(id)
+                && op.kind.disk_class() == Some(DiskClass::Zeroing)
+                && let Some(slot) = core.slots.at(op.slot)
+            {
+                if let Err(error) = self.disk.submit(id, op, slot) {
                     core.settle(id, Err(error), out);
                 }
                 continue;
@@ -214,22 +225,8 @@ impl Uring {
                     .build()
             }
             Kind::Datasync => opcode::Fsync::new(fd).flags(FsyncFlags::DATASYNC).build(),
-            Kind::PunchHole { offset, len } => {
-                let mode = FALLOC_PUNCH_HOLE | FALLOC_KEEP_SIZE;
-                opcode::Fallocate::new(fd, *len)
-                    .offset(*offset)
-                    .mode(mode)
-                    .build()
-            }
-            Kind::ZeroRange { offset, len } => {
-                let mode = FALLOC_ZERO_RANGE | FALLOC_KEEP_SIZE;
-                opcode::Fallocate::new(fd, *len)
-                    .offset(*offset)
-                    .mode(mode)
-                    .build()
-            }
-            // It went to a thread.
-            Kind::Discard { .. } => return None,
+            // These run on threads.
+            Kind::PunchHole { .. } | Kind::ZeroRange { .. } | Kind::Discard { .. } => return None,
             Kind::ReadStream { buf } => {
                 let (start, len) = (buf.as_mut_ptr(), length(buf.len()));
                 opcode::Read::new(fd, start, len).offset(u64::MAX).build()
@@ -311,7 +308,7 @@ impl Uring {
                     self.wake_armed = false;
                     self.waker.taken();
                     woken = true;
-                    self.take_discarded(core, out);
+                    self.take_from_threads(core, out);
                 }
                 CANCEL => {}
                 _ => self.completed(core, OpId::from_bits(mark), result, flags, out),
@@ -322,7 +319,7 @@ impl Uring {
     }
 
     /// Takes in what the threads have done.
-    fn take_discarded(&mut self, core: &mut Core, out: &mut Vec<Completion>) {
+    fn take_from_threads(&mut self, core: &mut Core, out: &mut Vec<Completion>) {
         let mut done = std::mem::take(&mut self.disk_done);
         self.disk.take_done(&mut done);
         for (id, result) in done.drain(..) {
@@ -375,7 +372,7 @@ impl Uring {
             return self.leak(core);
         }
         let mut discarded = Vec::new();
-        self.take_discarded(core, &mut discarded);
+        self.take_from_threads(core, &mut discarded);
         self.waker.wake();
         let deadline = Instant::now() + DRAIN_LIMIT;
         let mut armed = self.wake_armed;
@@ -406,17 +403,6 @@ impl Uring {
             self.waker.clone(),
         )));
     }
-}
-
-/// The operation, if it is one for a thread.
-fn discard(core: &mut Core, id: OpId) -> Option<Job> {
-    let op = core.ops.get_mut(id)?;
-    let &mut Kind::Discard { offset, len, chunk } = &mut op.kind else {
-        return None;
-    };
-    let fd = core.slots.at(op.slot)?.raw()?;
-    let work = Work::Discard { offset, len, chunk };
-    Some(Job { id, fd, work })
 }
 
 /// Errors of `io_uring_enter` after which everything is still in order: the time is up, a signal came, or the

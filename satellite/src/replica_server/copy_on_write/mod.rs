@@ -148,7 +148,7 @@ impl Loop<'_> {
             return Err(SnapshotError::Failed);
         }
         let file = new.file.try_clone().map_err(|_| SnapshotError::Failed)?;
-        match self.reactor.register(file) {
+        match self.reactor.register_in_pool(file, &served.spec.room.place()) {
             Ok(to) => served.fillings.begin(snapshot, new, to),
             Err(error) => {
                 tracing::warn!(path = %new.copy.display(), %error, "no copy for a snapshot");

@@ -1,0 +1,107 @@
+//! Isolation between pools, and file systems that lack an operation, on both backends. These need root.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use nix::libc::ENOBUFS;
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use stor_device::reactor::MAX_OPS;
+use stor_device::{Buf, Piece, Shared, Sync};
+use stor_test_support::lossy::{self, Disk};
+
+use crate::common::on_both;
+
+/// Ends the hang of a disk, also when the test fails.
+struct Hanging<'a>(&'a Disk);
+
+impl Drop for Hanging<'_> {
+    fn drop(&mut self) {
+        self.0.release();
+    }
+}
+
+#[test]
+fn a_pool_that_hangs_delays_neither_another_pool_nor_sockets() {
+    const HUNG: u64 = 1;
+    if let Some(why) = lossy::missing() {
+        return stor_test_support::skipped("a disk that hangs", why);
+    }
+    on_both(|d| {
+        let point = tempfile::tempdir().unwrap();
+        let disk = Disk::mount(point.path()).unwrap();
+        let hung: Vec<_> = (0..8)
+            .map(|number| {
+                let file = File::create(disk.point().join(number.to_string())).unwrap();
+                d.reactor.register_in_pool(file.into(), disk.point()).unwrap()
+            })
+            .collect();
+        let file = tempfile::tempfile_in("/var/tmp").unwrap();
+        let healthy = d
+            .reactor
+            .register_in_pool(file.into(), Path::new("healthy"))
+            .unwrap();
+        let (near, far) = d.connection();
+
+        disk.hold();
+        let hanging = Hanging(&disk);
+        for (number, fd) in hung.iter().cycle().take(MAX_OPS).enumerate() {
+            if number < 200 {
+                d.reactor.punch_hole(*fd, 0, 4096, HUNG);
+            } else {
+                d.reactor.datasync(*fd, HUNG);
+            }
+        }
+        d.reactor.datasync(hung[0], 2);
+        assert_eq!(d.errno(2), ENOBUFS);
+
+        let data = Shared::from(Buf::new(8192));
+        d.reactor.write_at(healthy, data, 0..8192, 0, Sync::Dsync, 3);
+        assert_eq!(d.count(3), 8192);
+        d.reactor.punch_hole(healthy, 0, 4096, 4);
+        d.done(4);
+        d.reactor.datasync(healthy, 5);
+        d.done(5);
+        d.reactor.read_at(healthy, Buf::new(4096), 4096, 4096, 6);
+        assert_eq!(d.count(6), 4096);
+        d.reactor.send(near, vec![Piece::copy(b"ping")], 7);
+        assert_eq!(d.receive(far, 4), b"ping");
+        assert_eq!(d.count(7), 4);
+        assert_eq!(d.reactor.in_flight(), MAX_OPS, "the pool did not hang");
+
+        drop(hanging);
+        for fd in hung {
+            d.reactor.close(fd);
+        }
+        let mut ended = 0;
+        while d.reactor.in_flight() > 0 {
+            ended += d.whatever_comes(Duration::from_secs(1)).len();
+        }
+        assert_eq!(ended, MAX_OPS);
+    });
+}
+
+#[test]
+fn a_range_is_zeroed_where_the_file_system_cannot_punch_holes() {
+    on_both(|d| {
+        let point = tempfile::tempdir().unwrap();
+        if let Err(error) = mount("stor-test", point.path(), "ramfs", MountFlags::empty(), None) {
+            return stor_test_support::skipped("mounting ramfs", error);
+        }
+        let file = tempfile::tempfile_in(point.path());
+        let punches = stor_device::file::supports_punch_hole(point.path());
+        unmount(point.path(), UnmountFlags::DETACH).unwrap();
+        assert!(!punches.unwrap());
+        let file = file.unwrap();
+        file.write_all_at(&[7; 16_384], 0).unwrap();
+        let fd = d.reactor.register(file.try_clone().unwrap().into()).unwrap();
+        d.reactor.punch_hole(fd, 4096, 1 << 20, 1);
+        d.done(1);
+        let mut back = [1; 16_384];
+        file.read_exact_at(&mut back, 0).unwrap();
+        assert!(back[..4096] == [7; 4096] && back[4096..] == [0; 12_288]);
+        assert_eq!(file.metadata().unwrap().len(), 16_384);
+    });
+}
