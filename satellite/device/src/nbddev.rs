@@ -271,6 +271,19 @@ fn told(index: u32, name: &str) -> Option<String> {
     Some(text.trim_end().to_owned())
 }
 
+/// Lowers the size of the largest discard request that the kernel sends for a device. Newer kernels wait for
+/// the requests in flight before they change it.
+pub fn limit_discards(index: u32, bytes: u64) -> io::Result<()> {
+    let current = told(index, "queue/discard_max_bytes").and_then(|text| text.parse::<u64>().ok());
+    if current.is_some_and(|current| current <= bytes) {
+        return Ok(());
+    }
+    fs::write(
+        format!("/sys/block/nbd{index}/queue/discard_max_bytes"),
+        bytes.to_string(),
+    )
+}
+
 /// The devices that are set up and say whose they are.
 pub fn devices() -> io::Result<Vec<Device>> {
     let mut found = Vec::new();

@@ -56,6 +56,10 @@ const READ_ONLY: u16 = 1 << 1;
 /// after [`WAITS`], and ask again for ever. Without it, it sends zeroes like other data.
 const WRITE_ZEROES: u16 = 1 << 6;
 
+/// The largest discard request, in bytes. By default the kernel sends 4 GiB in one, which a pool may not finish
+/// within [`WAITS`].
+const MAX_DISCARD: u64 = 32 << 20;
+
 /// For each step of a negotiation with an engine.
 const NEGOTIATION: Duration = Duration::from_secs(5);
 
@@ -188,9 +192,12 @@ impl NbdDevices {
             waits: WAITS,
             backend: &backend,
         };
-        let index = match index {
-            Some(index) => index,
-            None => control.connect(&new, &sockets).map_err(|error| failed(&error))?,
+        let index = if let Some(index) = index {
+            index
+        } else {
+            let index = control.connect(&new, &sockets).map_err(|error| failed(&error))?;
+            limit_discards(index);
+            index
         };
         // Nobody is sent to a device that is not surely this volume's. One from before the volume grew is smaller, and
         // grows now that its requests have somewhere to go.
@@ -255,6 +262,8 @@ impl NbdDevices {
                     .map_err(|error| failed(&error))?;
             }
             grown?;
+            // Linux 6.1 resets the limit with the size.
+            limit_discards(device.index);
         }
         Ok(())
     }
@@ -319,6 +328,12 @@ impl NbdDevices {
             crate::engine::forget_guest(&self.paths.control_socket(volume));
         }
         Ok(())
+    }
+}
+
+fn limit_discards(index: u32) {
+    if let Err(error) = nbddev::limit_discards(index, MAX_DISCARD) {
+        tracing::warn!(index, %error, "cannot limit the discards of an nbd device; large ones may time out and be repeated");
     }
 }
 

@@ -185,6 +185,7 @@ impl Shell {
     pub(super) fn drop_client(&mut self, id: u64) {
         if let Some(client) = self.clients.remove(&id) {
             self.reactor.close(client.fd());
+            self.requests.forget_client(id);
         }
     }
 

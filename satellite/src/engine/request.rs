@@ -156,6 +156,19 @@ impl Requests {
             .collect()
     }
 
+    /// Drops the parts of a disconnected NBD client that have not started. The kernel sends unanswered requests
+    /// again after a timeout, and each round would otherwise queue behind the one before.
+    pub(super) fn forget_client(&mut self, gone: u64) {
+        let withdrawn = self.zeroing.withdraw(|io| {
+            let asked = self.parts.get(&io).and_then(|number| self.asked.get(number));
+            asked.is_some_and(|asked| matches!(asked.asker, Asker::Nbd { client, .. } if client == gone))
+        });
+        for io in withdrawn {
+            // There is no client to answer.
+            self.complete(io, Err(IoError::Failed));
+        }
+    }
+
     /// A part ended; when it was the last, who is to be told what.
     pub(super) fn complete(&mut self, io: IoId, outcome: Outcome) -> Option<(Asker, Outcome)> {
         let number = self.parts.remove(&io)?;
@@ -223,5 +236,44 @@ mod tests {
         assert_eq!(parts(MIB, 32 * MIB), [(1, 32)]);
         assert_eq!(parts(MIB, 70 * MIB), [(1, 31), (32, 32), (64, 7)]);
         assert_eq!(parts(32 * MIB, 64 * MIB), [(32, 32), (64, 32)]);
+    }
+
+    #[test]
+    fn waiting_discards_of_a_disconnected_client_are_dropped() {
+        let mut requests = Requests::default();
+        let mut discard = |client, offset, len| {
+            let asker = Asker::Nbd {
+                client,
+                cookie: Cookie(offset),
+                what: Answer::Done,
+            };
+            let range = ByteRange::new(offset, len);
+            assert!(
+                requests
+                    .add(
+                        asker,
+                        Request::Zero {
+                            range,
+                            discard: true,
+                            fua: false
+                        }
+                    )
+                    .is_empty()
+            );
+        };
+        (0..5).for_each(|nth| discard(1, nth << 32, 1 << 32));
+        discard(2, 0, 4096);
+        let started: Vec<_> = std::iter::from_fn(|| requests.zeroing.next()).collect();
+        assert!(started.len() == 8 && requests.is_full());
+
+        requests.forget_client(1);
+        assert!(!requests.is_full());
+        for (io, _) in started {
+            requests.complete(io, Ok(None));
+        }
+        let (io, _) = requests.zeroing.next().unwrap();
+        let answered = requests.complete(io, Ok(None));
+        assert!(matches!(answered, Some((Asker::Nbd { client: 2, .. }, Ok(None)))));
+        assert!(requests.zeroing.next().is_none() && requests.asked.is_empty());
     }
 }

@@ -1,8 +1,10 @@
-//! Zeroes that keep their space cost a client a few bytes to ask for, and a thin pool as much as any data to write. Sent to the
-//! replicas as they come, gigabytes of them would be under way, and healthy replicas taken out for answering late.
+//! Pacing of discards and zeroing.
 //!
-//! So they take turns here. Other requests pass them, unless they overlap: what overlaps is begun in the order in which it came.
-//! What still waits when the engine stops is refused by it, like all that comes then.
+//! Such a request costs a client a few bytes and may keep a pool busy for seconds. Passed on as they arrive,
+//! gigabytes of them would be in flight, and healthy replicas would be ejected for answering late.
+//!
+//! So they wait here in order. Other requests pass them unless they overlap: overlapping requests start in the
+//! order of their arrival. The engine refuses what still waits when it stops, like every other request.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,10 +17,17 @@ use crate::payload::Data;
 /// A request as the engine takes it.
 type Part = (IoId, Request<Data>);
 
-/// See the module. What waits here counts among the requests under way, which bounds it.
+/// Bytes of zeroes in flight that a pool has to write. One more part starts while the sum is below it.
+const BUDGET: u64 = MAX_BYTES as u64;
+/// Discarded bytes that count as one written byte.
+const DISCARD_DISCOUNT: u64 = 8;
+/// Discards in flight. Even a small one updates a pool's metadata and may go down to the disk.
+const MAX_DISCARDS: u64 = 64;
+
+/// The queue of discards and zeroing. Its parts count among the requests in flight, which bounds it.
 #[derive(Debug, Default)]
 pub(super) struct Zeroing {
-    /// Bytes of each that was begun.
+    /// The [`cost`] of each part that was started.
     begun: BTreeMap<IoId, u64>,
     waiting: VecDeque<Part>,
 }
@@ -30,7 +39,7 @@ impl Zeroing {
             let both = earlier.range().zip(part.1.range());
             both.is_some_and(|(earlier, range)| earlier.overlaps(range))
         };
-        if zeroes(&part).is_none() && !self.waiting.iter().any(overlaps) {
+        if cost(&part).is_none() && !self.waiting.iter().any(overlaps) {
             return Some(part);
         }
         self.waiting.push_back(part);
@@ -40,13 +49,24 @@ impl Zeroing {
     /// What is to be begun now.
     pub(super) fn next(&mut self) -> Option<Part> {
         let first = self.waiting.front()?;
-        if let Some(bytes) = zeroes(first) {
-            if self.begun.values().sum::<u64>() >= MAX_BYTES as u64 {
+        if let Some(bytes) = cost(first) {
+            if self.begun.values().sum::<u64>() >= BUDGET {
                 return None;
             }
             self.begun.insert(first.0, bytes);
         }
         self.waiting.pop_front()
+    }
+
+    /// Removes the waiting parts that match and returns their ids.
+    pub(super) fn withdraw(&mut self, matches: impl Fn(IoId) -> bool) -> Vec<IoId> {
+        let mut withdrawn = Vec::new();
+        self.waiting.retain(|(io, _)| {
+            let goes = matches(*io);
+            withdrawn.extend(goes.then_some(*io));
+            !goes
+        });
+        withdrawn
     }
 
     /// A part has ended, of whatever kind.
@@ -55,17 +75,14 @@ impl Zeroing {
     }
 }
 
-/// Bytes of zeroes that it has written.
-fn zeroes((_, request): &Part) -> Option<u64> {
-    if let Request::Zero {
-        range,
-        discard: false,
-        ..
-    } = request
-    {
-        Some(range.len)
-    } else {
-        None
+/// The share of [`BUDGET`] that a part takes; `None` if it is not paced.
+fn cost((_, request): &Part) -> Option<u64> {
+    match request {
+        Request::Zero {
+            range, discard: true, ..
+        } => Some((range.len / DISCARD_DISCOUNT).max(BUDGET / MAX_DISCARDS)),
+        Request::Zero { range, .. } => Some(range.len),
+        Request::Read(_) | Request::Write { .. } | Request::Flush | Request::Extents(_) => None,
     }
 }
 
@@ -101,7 +118,7 @@ mod tests {
             assert!(zeroing.admit((IoId(nth), zero(nth, false))).is_none());
         }
         assert_eq!(due(&mut zeroing), [0, 1]);
-        for other in [Request::Flush, Request::Read(half(1)), zero(4, true)] {
+        for other in [Request::Flush, Request::Read(half(1)), Request::Read(half(4))] {
             assert!(zeroing.admit((IoId(8), other)).is_some());
         }
         assert!(zeroing.admit((IoId(9), Request::Read(half(3)))).is_none());
@@ -111,5 +128,23 @@ mod tests {
         assert_eq!(due(&mut zeroing), [2]);
         zeroing.ended(IoId(0));
         assert_eq!(due(&mut zeroing), [3, 9]);
+    }
+
+    #[test]
+    fn discards_are_limited_by_size_and_by_number() {
+        for (len, at_once) in [(32 << 20, 8), (4096, 64)] {
+            let mut zeroing = Zeroing::default();
+            for nth in 0..1000 {
+                let discard = Request::Zero {
+                    range: ByteRange::new(nth * len, len),
+                    discard: true,
+                    fua: false,
+                };
+                assert!(zeroing.admit((IoId(nth), discard)).is_none());
+            }
+            assert_eq!(due(&mut zeroing), (0..at_once).collect::<Vec<_>>());
+            zeroing.ended(IoId(3));
+            assert_eq!(due(&mut zeroing), [at_once]);
+        }
     }
 }

@@ -11,6 +11,7 @@ use std::thread;
 use anyhow::{Context as _, ensure};
 use stor_api::objects::AttachmentSpec;
 use stor_device::nbddev::{self, Control, Device, NewDevice, Waits};
+use stor_tests::clients::run_ok;
 use stor_tests::cluster::{self, CLIENT, Cluster};
 use stor_tests::volume::{self, Volume};
 use stor_tests::{skip, vm, wait};
@@ -18,6 +19,7 @@ use stor_transport::nbd::{Command, REQUEST_BYTES, parse_request, simple};
 use uuid::Uuid;
 
 use super::device::{self, Driver, run};
+use super::thin::storctl;
 use super::{filesystems, growth, uses};
 
 const MEMORY: u32 = 1536;
@@ -74,6 +76,41 @@ fn without_the_driver(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.run(cluster.client().attach("db1", &any))?;
     ensure!(volume.wait_attached(CLIENT)?.transport == "socket");
     volume.detach(CLIENT)
+}
+
+#[test]
+fn discards_are_sent_in_small_requests_also_after_a_resize() -> anyhow::Result<()> {
+    const GIB: u64 = 1 << 30;
+    let test = "nbd::discards_are_sent_in_small_requests_also_after_a_resize";
+    Driver::Nbd.with(test, |cluster| {
+        let volume = Volume::create(cluster, "db1", GIB, &["s1"])?;
+        let device = volume.attach(CLIENT, "nbd", false)?.device;
+        let node = fs::canonicalize(&device)?;
+        let name = node.file_name().context("the device has no name")?;
+        let limit = Path::new("/sys/block").join(name).join("queue/discard_max_bytes");
+        let is_limited = || anyhow::Ok(fs::read_to_string(&limit)?.trim().parse::<u64>()? == 32 << 20);
+        ensure!(is_limited()?, "the discards of a new device are not limited");
+        storctl(cluster, &["volume", "resize", "db1", "2Gi"])?;
+        wait::until(wait::LONG, "the device has grown and kept the limit", || {
+            Ok(filesystems::size_of(&device)? == 2 * GIB && is_limited()?)
+        })?;
+        let of = format!("of={device}");
+        run_ok(
+            "dd",
+            &[
+                "if=/dev/urandom",
+                &of,
+                "bs=1M",
+                "count=1",
+                "seek=2047",
+                "oflag=direct",
+            ],
+        )?;
+        run_ok("blkdiscard", &["--force", &device])?;
+        let skip = format!("{}:0", 2 * GIB - (1 << 20));
+        run_ok("cmp", &["-n", "1048576", "-i", &skip, &device, "/dev/zero"])?;
+        volume.detach(CLIENT)
+    })
 }
 
 #[test]
