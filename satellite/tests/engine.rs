@@ -420,6 +420,49 @@ fn requests_of_a_connection_that_the_kernel_has_given_up_are_not_begun() {
 }
 
 #[test]
+fn a_refused_write_is_answered_after_its_payload_and_the_connection_stays_usable() {
+    let dir = directory();
+    let storage = Storage::new(dir.path(), 1);
+    let mut engine = Engine::start(dir.path(), &storage, storage.row());
+    engine.wait_serving();
+    let (client, mut other) = (engine.client(), engine.client());
+    let mut stream = client.into_stream();
+    let mut expect_refusal = |offset: u64, length: u32, error: u32| {
+        let mut request = vec![0x25, 0x60, 0x95, 0x13, 0, 0, 0, 1];
+        request.extend(7_u64.to_be_bytes());
+        request.extend(offset.to_be_bytes());
+        request.extend(length.to_be_bytes());
+        request.resize(request.len() + length as usize - 1, 0x5a);
+        stream.write_all(&request).unwrap();
+        // The payload exceeds the socket's buffer, so the engine has read the header by now. A reply to it would
+        // be sent before the reply to this flush.
+        other.flush().unwrap();
+        let mut reply = [0; 16];
+        let early = rustix::net::recv(&stream, &mut reply, rustix::net::RecvFlags::DONTWAIT);
+        assert_eq!(
+            early,
+            Err(rustix::io::Errno::AGAIN),
+            "answered before the end of the payload"
+        );
+        stream.write_all(&[0x5a]).unwrap();
+        stream.read_exact(&mut reply).unwrap();
+        assert_eq!(reply[4..8], error.to_be_bytes());
+        assert_eq!(reply[8..], 7_u64.to_be_bytes());
+    };
+    // Past the end, unaligned, longer than the largest payload, and longer than the volume.
+    expect_refusal(SIZE, 4 << 20, 28);
+    expect_refusal(1, 4 << 20, 22);
+    expect_refusal(0, 40 << 20, 22);
+    expect_refusal(0, 80 << 20, 28);
+    expect_refusal(SIZE, 1 << 20, 28);
+    let mut found = [1; 4096];
+    other.read(0, &mut found).unwrap();
+    assert_eq!(found, [0; 4096]);
+    drop((stream, other));
+    assert!(engine.stop(), "not clean");
+}
+
+#[test]
 fn fio_verifies_at_depth() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);

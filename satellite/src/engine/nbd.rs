@@ -18,8 +18,6 @@ use super::request::{Answer, Outcome as Done};
 /// Bytes received at once, outside of large payloads. Above what a handshake needs (its longest option
 /// and header) and room for a few small writes.
 const INBOX: usize = 32 << 10;
-/// A refused write's payload is read over up to this; a longer one ends the connection.
-const MAX_SKIP: u32 = 64 << 20;
 
 /// Replies, bytes, that may wait for a client to take the ones before; then no more requests are taken from it.
 const MAX_REPLIES: usize = 32 << 20;
@@ -36,9 +34,6 @@ pub(super) enum ClientError {
     /// It does not speak the protocol.
     #[error("{0}")]
     Protocol(#[from] NbdError),
-    /// It announces more than anyone would want to read over.
-    #[error("a refused write announces {0} bytes")]
-    TooMuch(u32),
 }
 
 /// A request, with the payload of a write.
@@ -50,7 +45,16 @@ enum Stage {
     Transmission(Negotiated),
 }
 
-/// See the module.
+/// A refused request. Its reply waits until the payload has been read, because clients such as libnbd treat a
+/// reply to a request that they are still sending as a protocol error.
+#[derive(Debug)]
+struct Refused {
+    /// Bytes of the payload that have not arrived yet.
+    unread: u32,
+    reply: Vec<u8>,
+}
+
+/// The state of one NBD connection.
 #[derive(Debug)]
 pub(super) struct Client {
     fd: Fd,
@@ -61,7 +65,8 @@ pub(super) struct Client {
     /// The inbox, while a payload is received into its own buffer, or while paused.
     kept: Option<Buf>,
     payload: Option<(Request, usize)>,
-    skip: u32,
+    /// A refused request whose payload is still being skipped.
+    refused: Option<Refused>,
     paused: bool,
     out: Vec<Piece>,
     /// Bytes queued and not yet handed to a send.
@@ -95,7 +100,7 @@ impl Client {
             have: 0,
             kept: None,
             payload: None,
-            skip: 0,
+            refused: None,
             paused: false,
             out: vec![Piece::Bytes(greeting.into())],
             out_bytes: 0,
@@ -187,13 +192,16 @@ impl Client {
         let mut at = 0;
         loop {
             let rest = inbox.get(at..self.have).unwrap_or_default();
-            if self.skip > 0 {
-                let over = rest.len().min(self.skip as usize);
-                self.skip -= u32::try_from(over).unwrap_or(self.skip);
-                at += over;
-                if self.skip > 0 {
+            if let Some(mut refused) = self.refused.take() {
+                let skipped = refused.unread.min(u32::try_from(rest.len()).unwrap_or(u32::MAX));
+                refused.unread -= skipped;
+                at += skipped as usize;
+                if refused.unread > 0 {
+                    self.refused = Some(refused);
                     return Ok(Parsed { at, partial: None });
                 }
+                self.out_bytes += refused.reply.len();
+                self.out.push(Piece::Bytes(refused.reply.into()));
                 continue;
             }
             let negotiated = match &mut self.stage {
@@ -226,13 +234,10 @@ impl Client {
             at += REQUEST_BYTES;
             let len = request.payload_len() as usize;
             if let Err(refusal) = request.check(export, &negotiated) {
-                if request.payload_len() > MAX_SKIP {
-                    return Err(ClientError::TooMuch(request.payload_len()));
-                }
-                self.skip = request.payload_len();
                 let mut reply = Vec::new();
                 nbd::refusal(&negotiated, request.cookie, refusal, &mut reply);
-                self.out.push(Piece::Bytes(reply.into()));
+                let unread = request.payload_len();
+                self.refused = Some(Refused { unread, reply });
                 continue;
             }
             if len == 0 {
