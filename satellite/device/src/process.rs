@@ -1,4 +1,4 @@
-//! Handing descriptors to a child process, and taking them over in it.
+//! Attributes of processes and threads, and passing descriptors to a child process.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -25,6 +25,20 @@ pub fn own_session(command: &mut Command) {
     let detach = || rustix::process::setsid().map(drop).map_err(io::Error::from);
     // SAFETY: as in `keep_open`: one system call.
     unsafe { command.pre_exec(detach) };
+}
+
+/// Marks the calling thread, and the threads that it starts later, as part of the block I/O path
+/// (`PR_SET_IO_FLUSHER`). Their allocations then never wait for writeback, which may itself wait for them.
+///
+/// Does nothing without `CAP_SYS_RESOURCE`, as in an unprivileged satellite, which makes no block devices.
+pub fn become_io_flusher() {
+    match rustix::process::configure_io_flusher_behavior(true) {
+        Ok(()) => {}
+        Err(rustix::io::Errno::PERM) => tracing::debug!("not an I/O flusher: CAP_SYS_RESOURCE is missing"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot become an I/O flusher; I/O may stall when memory is short");
+        }
+    }
 }
 
 /// Takes over a descriptor that our parent left open for us ([`keep_open`]), named by number. Refuses

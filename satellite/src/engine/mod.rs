@@ -87,6 +87,7 @@ pub enum EngineError {
 
 /// Runs an engine to its end.
 pub fn run(args: Args) -> Result<(), EngineError> {
+    stor_device::process::become_io_flusher();
     let fuse = args
         .fuse
         .as_ref()

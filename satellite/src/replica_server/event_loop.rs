@@ -155,6 +155,7 @@ pub(super) fn run(
     peers: Peers,
     tell: &SyncSender<Result<(Waker, &'static str), ReactorError>>,
 ) {
+    stor_device::process::become_io_flusher();
     let mut reactor = match Reactor::new(Choice::Auto) {
         Ok(reactor) => reactor,
         // Whoever started this thread waits for the word; when it is gone, so is the satellite.
