@@ -17,6 +17,7 @@ use stor_satellite::pool::file::Pool;
 use stor_satellite::pool::file::replica_files::{ReplicaFiles, finish_deletions, has_volumes};
 use stor_satellite::pool::marker::{self, MARKER, Marker, MarkerError};
 use stor_satellite::pool::{Opener, PoolError, PoolSpec};
+use stor_test_support::lossy;
 use tempfile::TempDir;
 use uuid::Uuid;
 
@@ -277,6 +278,7 @@ fn a_pool_that_became_full_is_opened_and_says_so() {
     let Some(_mounted) = Mounted::new("tmpfs", directory.path(), "size=64m") else {
         return;
     };
+    marker::write(directory.path(), &Marker::new("s1", "sp01")).unwrap();
     let id = open(directory.path()).unwrap().id();
     let filled = fs::File::create(directory.path().join("filler")).unwrap();
     rustix::fs::fallocate(&filled, rustix::fs::FallocateFlags::empty(), 0, 60 << 20).unwrap();
@@ -305,6 +307,7 @@ fn a_read_only_file_system_is_refused_for_a_new_pool_and_told_of_an_old_one() {
     let error = open(directory.path()).unwrap_err();
     assert!(matches!(error, PoolError::ReadOnly { .. }), "{error}");
     rustix::mount::mount_remount(directory.path(), MountFlags::empty(), "size=64m").unwrap();
+    marker::write(directory.path(), &Marker::new("s1", "sp01")).unwrap();
     drop(open(directory.path()).unwrap());
     read_only();
     let pool = open(directory.path()).unwrap();
@@ -313,6 +316,36 @@ fn a_read_only_file_system_is_refused_for_a_new_pool_and_told_of_an_old_one() {
         matches!(obstacle, Some(PoolError::ReadOnly { .. })),
         "{obstacle:?}"
     );
+}
+
+#[test]
+fn tmpfs_is_refused_for_a_new_pool_and_an_existing_one_opens() {
+    let directory = TempDir::new().unwrap();
+    let Some(_mounted) = Mounted::new("tmpfs", directory.path(), "size=64m") else {
+        return;
+    };
+    let error = open(directory.path()).unwrap_err();
+    assert!(
+        error.to_string().contains("tmpfs, which loses all data"),
+        "{error}"
+    );
+    assert!(!directory.path().join(MARKER).exists());
+    marker::write(directory.path(), &Marker::new("s1", "sp01")).unwrap();
+    open(directory.path()).unwrap();
+}
+
+#[test]
+fn a_file_system_without_hole_punching_is_refused_for_a_new_pool_and_an_existing_one_opens() {
+    if let Some(why) = lossy::missing() {
+        return stor_test_support::skipped("a file system without fallocate", why);
+    }
+    let directory = TempDir::new().unwrap();
+    let disk = lossy::Disk::mount(directory.path()).unwrap();
+    disk.disable_fallocate();
+    let error = open(disk.point()).unwrap_err();
+    assert!(error.to_string().contains("cannot punch holes"), "{error}");
+    marker::write(disk.point(), &Marker::new("s1", "sp01")).unwrap();
+    open(disk.point()).unwrap();
 }
 
 #[test]

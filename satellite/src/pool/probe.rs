@@ -8,10 +8,35 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::OFlags;
+use rustix::fs::{FallocateFlags, OFlags};
+use rustix::io::Errno;
+use stor_device::Buf;
+use thiserror::Error;
 
 /// Beginning of the names of probe files.
 const PROBE: &str = ".stor-probe";
+
+/// The size of a volume's sector, which is the smallest direct write to a replica.
+const SECTOR: usize = 4096;
+
+/// File systems that keep their files in memory, by their `statfs` magic number.
+const IN_MEMORY: [(u32, &str); 2] = [(0x0102_1994, "tmpfs"), (0x8584_58f6, "ramfs")];
+
+/// A reason against creating a pool on a file system. A pool that exists there is still served.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum Unsuitable {
+    /// Its files do not survive a reboot.
+    #[error("it is on {0}, which loses all data at a reboot; use a directory on a disk")]
+    InMemory(&'static str),
+    /// It opens files with `O_DIRECT` and rejects a write of one sector.
+    #[error(
+        "its file system rejects direct writes of {SECTOR} bytes; use ext4, XFS or btrfs with blocks of at most that size"
+    )]
+    NoSectorWrites,
+    /// Discards would have to read and overwrite the range.
+    #[error("its file system cannot punch holes, which discards need; use ext4, XFS or btrfs")]
+    NoHolePunching,
+}
 
 /// How a snapshot of a replica is made in a pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,18 +67,44 @@ pub struct Abilities {
     pub direct: bool,
     /// How snapshots are made.
     pub snapshots: Snapshots,
+    /// The first reason against a new pool, if there is one.
+    pub unsuitable: Option<Unsuitable>,
 }
 
 /// Tries a directory. An error says that not even a file could be made in it.
 pub fn probe(directory: &Path) -> io::Result<Abilities> {
     let source = Probe::make(directory, "source")?;
-    let direct = source.opens_direct()?;
+    let direct = source.open_direct()?;
     let snapshots = if source.clones(directory)? {
         Snapshots::Reflink
     } else {
         Snapshots::Copy
     };
-    Ok(Abilities { direct, snapshots })
+    Ok(Abilities {
+        direct: direct.is_some(),
+        snapshots,
+        unsuitable: unsuitable(&source.file, direct.as_ref())?,
+    })
+}
+
+/// Tries what replicas need on a probe file. `direct` is the same file, if it opens with `O_DIRECT`.
+fn unsuitable(file: &File, direct: Option<&File>) -> io::Result<Option<Unsuitable>> {
+    let magic = u32::try_from(rustix::fs::fstatfs(file)?.f_type);
+    if let Some((_, name)) = IN_MEMORY.iter().find(|(known, _)| magic == Ok(*known)) {
+        return Ok(Some(Unsuitable::InMemory(name)));
+    }
+    // At an odd sector, so that a file system with larger blocks rejects it.
+    match direct.map(|file| rustix::io::pwrite(file, &Buf::new(SECTOR), SECTOR as u64)) {
+        Some(Ok(SECTOR)) => {}
+        None | Some(Ok(_) | Err(Errno::INVAL)) => return Ok(Some(Unsuitable::NoSectorWrites)),
+        Some(Err(error)) => return Err(error.into()),
+    }
+    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    match rustix::fs::fallocate(file, punch, 0, SECTOR as u64) {
+        Ok(()) => Ok(None),
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(Some(Unsuitable::NoHolePunching)),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// A probe file; removed when dropped.
@@ -78,15 +129,15 @@ impl Probe {
         Ok(probe)
     }
 
-    fn opens_direct(&self) -> io::Result<bool> {
+    fn open_direct(&self) -> io::Result<Option<File>> {
         let flags = i32::try_from(OFlags::DIRECT.bits()).map_err(io::Error::other)?;
         match OpenOptions::new()
             .write(true)
             .custom_flags(flags)
             .open(&self.path)
         {
-            Ok(_) => Ok(true),
-            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::INVAL.raw_os_error()) => Ok(false),
+            Ok(file) => Ok(Some(file)),
+            Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => Ok(None),
             Err(error) => Err(error),
         }
     }

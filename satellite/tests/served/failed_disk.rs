@@ -60,3 +60,23 @@ fn a_replica_is_opened_anew_when_its_disk_takes_writes_again() {
     engine.joins();
     engine.write(0x33);
 }
+
+#[test]
+fn a_file_system_without_fallocate_zeroes_ranges_and_the_replica_stays_ready() {
+    if let Some(why) = lossy::missing() {
+        return stor_test_support::skipped("a file system without fallocate", why);
+    }
+    let place = tempfile::tempdir().unwrap();
+    let disk = Disk::mount(place.path()).unwrap();
+    disk.disable_fallocate();
+    let storage = Storage::new(disk.point());
+    let mut engine = storage.engine(1, flags::MEMBER);
+    engine.joins();
+    for how in [flags::DISCARD, 0] {
+        engine.write(0x11);
+        assert_eq!(engine.ask(Kind::Zero, how, (0, 1 << 20), &[]).0, Status::Ok);
+        let read = engine.ask(Kind::Read, 0, (0, BLOCK), &[]);
+        assert_eq!(read, (Status::Ok, vec![0; BLOCK as usize]));
+    }
+    assert_eq!(storage.server.report()[0].state, ReplicaState::Ready);
+}

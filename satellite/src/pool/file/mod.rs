@@ -61,7 +61,12 @@ impl Pool {
                     path: path.to_owned(),
                 });
             }
-            (Some(marker), Ok(abilities)) => (marker, abilities.snapshots),
+            (Some(marker), Ok(abilities)) => {
+                if let Some(reason) = abilities.unsuitable {
+                    tracing::warn!(pool = spec.name, path = %path.display(), %reason, "the pool should be moved");
+                }
+                (marker, abilities.snapshots)
+            }
             // What is there is served as long as it can be read; `usage` goes on saying what is wrong.
             (Some(marker), Err(PoolError::Full { .. } | PoolError::ReadOnly { .. })) => {
                 (marker, Snapshots::Copy)
@@ -73,6 +78,9 @@ impl Pool {
                 });
             }
             (None, Ok(abilities)) => {
+                if let Some(reason) = abilities.unsuitable {
+                    return Err(system("create a pool in", path, io::Error::other(reason)));
+                }
                 let marker = Marker::new(&opener.node, &spec.name);
                 marker::write(path, &marker)?;
                 failpoint::point("pool-marked");

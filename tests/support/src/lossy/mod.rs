@@ -118,6 +118,11 @@ impl Disk {
         self.power.refuse(refuses);
     }
 
+    /// From now on `fallocate` fails with `EOPNOTSUPP`, as on NFS before 4.2.
+    pub fn disable_fallocate(&self) {
+        self.power.disable_fallocate();
+    }
+
     /// Changes refused so far.
     pub fn refused(&self) -> u64 {
         self.power.refused()

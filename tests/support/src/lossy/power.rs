@@ -47,6 +47,7 @@ struct Inner {
     refuses: bool,
     /// How many were.
     refused: u64,
+    has_fallocate: bool,
 }
 
 /// One disk.
@@ -70,6 +71,7 @@ impl Power {
             last: None,
             refuses: false,
             refused: 0,
+            has_fallocate: true,
         };
         Self {
             inner: Mutex::new(inner),
@@ -114,6 +116,14 @@ impl Power {
 
     pub(super) fn refuse(&self, refuses: bool) {
         self.lock().refuses = refuses;
+    }
+
+    pub(super) fn disable_fallocate(&self) {
+        self.lock().has_fallocate = false;
+    }
+
+    pub(super) fn has_fallocate(&self) -> bool {
+        self.lock().has_fallocate
     }
 
     pub(super) fn refused(&self) -> u64 {

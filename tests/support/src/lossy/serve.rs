@@ -436,7 +436,11 @@ impl Filesystem for Server {
     ) {
         let flags = FallocateFlags::from_bits_retain(u32::try_from(mode).unwrap_or(u32::MAX));
         let kind = flags & !FallocateFlags::KEEP_SIZE;
+        let is_supported = self.0.has_fallocate();
         let done = self.change(|disk| {
+            if !is_supported {
+                return Err(rustix::io::Errno::OPNOTSUPP);
+            }
             let content = disk.tree().file_mut(ino.0)?;
             let end = offset.saturating_add(length);
             if !flags.contains(FallocateFlags::KEEP_SIZE) && end > content.length() {
