@@ -6,3 +6,4 @@ machine:
     modules:
       - name: nbd
       - name: ublk_drv
+        parameters: [ublks_max=1024]

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::thread::CapabilitySet;
+use stor_device::ublk::{self, Capacity};
 use stor_proto::satellite as proto;
 
 use crate::pool::subprocess;
@@ -18,6 +19,20 @@ const GIVES_AGAIN: (u32, u32) = (6, 9);
 
 /// A module is loaded in milliseconds.
 const LOAD: Duration = Duration::from_secs(10);
+
+/// Free ublk devices at which attaches that name no transport go to another one. The margin is for attaches that
+/// the controller accepts before the node's next report.
+const UBLK_RESERVE: usize = 8;
+
+/// The transports that are at or near their limit of devices now.
+pub fn exhausted() -> Vec<String> {
+    exhausted_with(Capacity::now())
+}
+
+fn exhausted_with(ublk: Option<Capacity>) -> Vec<String> {
+    let is_exhausted = ublk.is_some_and(|capacity| capacity.free() <= UBLK_RESERVE.min(capacity.limit / 4));
+    Vec::from_iter(is_exhausted.then(|| "ublk".to_owned()))
+}
 
 /// A restriction of the command line (`--transports nbd,socket`); unknown names are refused.
 pub fn parse(names: &str) -> Result<Vec<String>, String> {
@@ -44,8 +59,11 @@ pub fn probe(allowed: Option<&[String]>) -> Vec<proto::TransportProbe> {
                 name if switched_off(name) => {
                     Some(format!("add {name} to --transports of this node's satellite"))
                 }
-                "ublk" => with_driver("ublk_drv", super::ublk::remedy),
-                "nbd" => with_driver("nbd", super::nbd::remedy),
+                "ublk" => {
+                    let limit = format!("ublks_max={}", ublk::DEVICE_LIMIT);
+                    with_driver("ublk_drv", Some(&limit), super::ublk::remedy)
+                }
+                "nbd" => with_driver("nbd", None, super::nbd::remedy),
                 "fuse" => fuse_remedy(),
                 _ => None,
             };
@@ -75,16 +93,33 @@ fn weakness(name: &str, kernel: (u32, u32)) -> String {
 }
 
 /// What is missing of a transport with a driver in the kernel, once the driver's module was loaded, where that can be.
-fn with_driver(module: &str, remedy: fn() -> Option<String>) -> Option<String> {
+fn with_driver(module: &str, default_option: Option<&str>, remedy: fn() -> Option<String>) -> Option<String> {
     let privilege = privilege_remedy();
     if privilege.is_none() && remedy().is_some() {
-        match subprocess::run(Path::new("modprobe"), &["--quiet", module], LOAD) {
+        let modprobe = Path::new("modprobe");
+        // An option on the command line would override the machine's own setting.
+        let option = default_option.filter(|option| {
+            let configured = subprocess::run(modprobe, &["--showconfig"], LOAD);
+            !configured.is_ok_and(|config| sets_option(&String::from_utf8_lossy(&config), module, option))
+        });
+        let arguments: Vec<_> = ["--quiet", module].into_iter().chain(option).collect();
+        match subprocess::run(modprobe, &arguments, LOAD) {
             Ok(_) => tracing::info!(module, "the module was loaded"),
             // What to do about it is in the remedy.
             Err(error) => tracing::debug!(%error, module, "the module could not be loaded"),
         }
     }
     together([privilege, remedy()])
+}
+
+/// Whether the output of `modprobe --showconfig` gives the parameter of `option` (`NAME=VALUE`) any value.
+fn sets_option(config: &str, module: &str, option: &str) -> bool {
+    let name = option.split('=').next();
+    config.lines().any(|line| {
+        let mut words = line.split_ascii_whitespace();
+        (words.next(), words.next()) == (Some("options"), Some(module))
+            && words.any(|word| word.split('=').next() == name)
+    })
 }
 
 fn fuse_remedy() -> Option<String> {
@@ -130,6 +165,22 @@ fn device_remedy(path: &str, on_host: &str, in_container: &str) -> Option<String
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ublk_is_exhausted_shortly_before_its_limit() {
+        let at = |devices, limit| exhausted_with(Some(Capacity { devices, limit }));
+        assert!(at(55, 64).is_empty() && at(0, 4).is_empty() && exhausted_with(None).is_empty());
+        for (devices, limit) in [(56, 64), (70, 64), (3, 4), (0, 0)] {
+            assert_eq!(at(devices, limit), ["ublk"]);
+        }
+    }
+
+    #[test]
+    fn a_module_option_of_the_machine_is_recognised() {
+        let sets = |config| sets_option(config, "ublk_drv", "ublks_max=1024");
+        assert!(sets("alias a b\noptions ublk_drv x=1 ublks_max=4096\n"));
+        assert!(!sets("options ublk_drv x=1\noptions nbd ublks_max=1\n"));
+    }
 
     #[test]
     fn only_fuse_on_old_kernels_is_weak() {

@@ -273,7 +273,9 @@ impl Control {
             mark: new.mark,
             ..Info::default()
         };
-        let made = self.ask("make a ublk device", ADD_DEVICE, ANY, 0, Box::new(info), SOON)?;
+        let made = self
+            .ask("make a ublk device", ADD_DEVICE, ANY, 0, Box::new(info), SOON)
+            .map_err(|error| super::explain_refusal(error, super::Capacity::now()))?;
         let done = self.set_parameters(made.device, new);
         let found = done.and_then(|()| self.device(made.device));
         match found {

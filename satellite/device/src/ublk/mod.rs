@@ -30,6 +30,9 @@ pub use queue::{INVALID, IO_ERROR, Operation, Queue, Request, commit, fetch};
 /// Where commands go.
 const CONTROL: &str = "/dev/ublk-control";
 
+/// The value of `ublks_max` with which the satellite loads the driver. The kernel's default is 64.
+pub const DEVICE_LIMIT: usize = 1024;
+
 /// What a device that nobody serves does with requests: it keeps them.
 const USER_RECOVERY: u64 = 1 << 3;
 const USER_RECOVERY_REISSUE: u64 = 1 << 4;
@@ -59,6 +62,13 @@ pub enum UblkError {
         /// What it said.
         source: io::Error,
     },
+    /// The driver has as many devices as its parameter `ublks_max` allows.
+    #[error(
+        "the kernel allows only {0} ublk devices (parameter ublks_max of the module ublk_drv); attach the volume \
+         with --transport nbd, or raise the limit: `echo 'options ublk_drv ublks_max={DEVICE_LIMIT}' \
+         >/etc/modprobe.d/stor.conf` and load the module again"
+    )]
+    DeviceLimit(usize),
     /// It did not answer; the command may take effect later.
     #[error("the kernel does not answer when asked to {doing}")]
     NoAnswer {
@@ -103,8 +113,45 @@ impl UblkError {
         match self {
             Self::Absent | Self::TooOld(_) => true,
             Self::Ring(source) | Self::System { source, .. } => forbidden(source),
-            Self::Refused { .. } | Self::NoAnswer { .. } | Self::Another { .. } => false,
+            Self::Refused { .. } | Self::DeviceLimit(_) | Self::NoAnswer { .. } | Self::Another { .. } => {
+                false
+            }
         }
+    }
+}
+
+/// The number of devices that the driver has, and its limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Capacity {
+    /// Devices of all programs on this machine.
+    pub devices: usize,
+    /// The module parameter `ublks_max`. Recent kernels apply it only to devices of unprivileged users.
+    pub limit: usize,
+}
+
+impl Capacity {
+    /// Reads both from sysfs; `None` if the driver is not loaded or has no such parameter.
+    pub fn now() -> Option<Self> {
+        let limit = fs::read_to_string("/sys/module/ublk_drv/parameters/ublks_max").ok()?;
+        Some(Self {
+            devices: numbers().ok()?.len(),
+            limit: limit.trim().parse().ok()?,
+        })
+    }
+
+    /// The devices that can still be added.
+    pub fn free(self) -> usize {
+        self.limit.saturating_sub(self.devices)
+    }
+}
+
+/// Explains a refusal to add a device: the driver answers `EACCES` at its limit, also to root.
+fn explain_refusal(error: UblkError, capacity: Option<Capacity>) -> UblkError {
+    match capacity {
+        Some(capacity) if error.refusal() == Some(libc::EACCES) && capacity.free() == 0 => {
+            UblkError::DeviceLimit(capacity.limit)
+        }
+        _ => error,
     }
 }
 
@@ -198,4 +245,23 @@ pub fn look_at_slow(index: u32) -> Result<(), UblkError> {
         path,
         source,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_at_the_device_limit_names_the_parameter() {
+        let explained = |errno, devices| {
+            let refused = UblkError::Refused {
+                doing: "make a ublk device",
+                source: io::Error::from_raw_os_error(errno),
+            };
+            explain_refusal(refused, Some(Capacity { devices, limit: 64 })).to_string()
+        };
+        assert!(explained(libc::EACCES, 64).contains("only 64 ublk devices (parameter ublks_max"));
+        assert!(!explained(libc::EACCES, 63).contains("ublks_max"));
+        assert!(!explained(libc::ENOMEM, 64).contains("ublks_max"));
+    }
 }
