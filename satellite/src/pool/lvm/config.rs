@@ -6,8 +6,9 @@ use super::filter;
 /// is inside of volumes is not LVM's business, and the fill of pools is watched here. Copies of LVM's metadata in /etc/lvm
 /// are not written: a snapshot holds writers up for as long as its command takes. Nor does LVM go before everything else on the
 /// machine (its priority is -18 else): replicas that don't get to answer are taken for dead.
-const ALWAYS: &str =
-    "activation{udev_sync=0 udev_rules=0 monitoring=0 process_priority=0} backup{backup=0 archive=0}";
+/// Reports have words for flags, whatever `lvm.conf` says.
+const ALWAYS: &str = "activation{udev_sync=0 udev_rules=0 monitoring=0 process_priority=0} backup{backup=0 archive=0} \
+    report{binary_values_as_numeric=0}";
 
 /// A check of a thin pool's metadata that finds nothing wrong ends the kernel's wish for one: not every LVM has that done by itself.
 const CHECK: &str = r#" global{thin_check_options=["-q","--clear-needs-check-flag"]}"#;
