@@ -3,7 +3,7 @@
 //! docs/metrics.md lists them all; a test compares.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use stor_api::objects::{ReplicaState, Volume};
+use stor_api::objects::{ReplicaState, Volume, VolumeState};
 use stor_api::problem::Problem;
 use stor_catalogue::load::{self, Which};
 use stor_cluster::cluster::{Context, Trouble};
@@ -40,11 +40,11 @@ const HAS_LEADER: Metric = (
     "gauge",
     "1 when a leader is heard and has a majority.",
 );
-const TERM: Metric = ("stor_raft_term", "counter", "Elections so far.");
+const TERM: Metric = ("stor_raft_terms_total", "counter", "Elections so far.");
 const APPLIED: Metric = (
-    "stor_raft_applied_index",
+    "stor_raft_applied_entries_total",
     "counter",
-    "Last log entry applied to the catalogue.",
+    "Index of the last log entry applied to the catalogue.",
 );
 const CONTROLLERS: Metric = ("stor_controllers", "gauge", "Controllers in the cluster.");
 const SESSIONS: Metric = (
@@ -54,7 +54,7 @@ const SESSIONS: Metric = (
 );
 const VOLUMES: Metric = ("stor_volumes", "gauge", "Volumes in the catalogue.");
 const REPLICAS: Metric = ("stor_replicas", "gauge", "Replicas in the catalogue.");
-const LAST_EVENT: Metric = ("stor_last_event", "counter", "Number of the newest event.");
+const LAST_EVENT: Metric = ("stor_events_total", "counter", "Number of the newest event.");
 const ANSWERS: Metric = (
     "stor_api_answers_total",
     "counter",
@@ -92,7 +92,7 @@ const SYNCING: Metric = (
     "gauge",
     "Leader only: what is still to be copied to replicas that are not in sync.",
 );
-const OF_VOLUME: [Metric; 15] = [
+const OF_VOLUME: [Metric; 12] = [
     ("stor_volume_size_bytes", "gauge", "Size."),
     (
         "stor_volume_allocated_bytes",
@@ -121,21 +121,80 @@ const OF_VOLUME: [Metric; 15] = [
     ("stor_volume_writes_total", "counter", "Writes."),
     ("stor_volume_written_bytes_total", "counter", "Bytes written."),
     ("stor_volume_flushes_total", "counter", "Flushes."),
+];
+/// How long snapshots held a volume's writes: the last time, at the 99th percentile, and at most.
+const HELD: [Metric; 3] = [
     (
-        "stor_volume_held_last_microseconds",
+        "stor_volume_held_last_seconds",
         "gauge",
         "How long writes were held for the last snapshot.",
     ),
     (
-        "stor_volume_held_p99_microseconds",
+        "stor_volume_held_p99_seconds",
         "gauge",
         "How long writes were held for snapshots, at the 99th percentile of the last 128.",
     ),
     (
-        "stor_volume_held_longest_microseconds",
+        "stor_volume_held_longest_seconds",
         "gauge",
         "How long writes were held for a snapshot at most, since its engine started.",
     ),
+];
+
+/// Names of release 0.1.0 that break the Prometheus conventions, each with its successor. Both are served.
+const ALIASES: [(&str, Metric); 6] = [
+    (
+        TERM.0,
+        ("stor_raft_term", "counter", "Alias of stor_raft_terms_total."),
+    ),
+    (
+        APPLIED.0,
+        (
+            "stor_raft_applied_index",
+            "counter",
+            "Alias of stor_raft_applied_entries_total.",
+        ),
+    ),
+    (
+        LAST_EVENT.0,
+        ("stor_last_event", "counter", "Alias of stor_events_total."),
+    ),
+    (
+        HELD[0].0,
+        (
+            "stor_volume_held_last_microseconds",
+            "gauge",
+            "stor_volume_held_last_seconds in microseconds.",
+        ),
+    ),
+    (
+        HELD[1].0,
+        (
+            "stor_volume_held_p99_microseconds",
+            "gauge",
+            "stor_volume_held_p99_seconds in microseconds.",
+        ),
+    ),
+    (
+        HELD[2].0,
+        (
+            "stor_volume_held_longest_microseconds",
+            "gauge",
+            "stor_volume_held_longest_seconds in microseconds.",
+        ),
+    ),
+];
+
+/// Every state has a series, also while no volume is in it.
+const STATES: [VolumeState; 8] = [
+    VolumeState::Creating,
+    VolumeState::Healthy,
+    VolumeState::Degraded,
+    VolumeState::Unknown,
+    VolumeState::Suspended,
+    VolumeState::Failed,
+    VolumeState::CatalogueBehind,
+    VolumeState::Deleting,
 ];
 
 /// Lines by metric, as the format wants them.
@@ -144,6 +203,24 @@ struct Page(BTreeMap<&'static str, (Metric, String)>);
 
 impl Page {
     fn put(&mut self, metric: Metric, labels: &[(&str, &str)], value: u64) {
+        self.sample(metric, labels, value);
+        self.put_alias(metric, labels, value);
+    }
+
+    /// Adds a duration in seconds. Its alias has microseconds.
+    fn put_duration(&mut self, metric: Metric, labels: &[(&str, &str)], microseconds: u64) {
+        let seconds = format_args!("{}.{:06}", microseconds / 1_000_000, microseconds % 1_000_000);
+        self.sample(metric, labels, seconds);
+        self.put_alias(metric, labels, microseconds);
+    }
+
+    fn put_alias(&mut self, metric: Metric, labels: &[(&str, &str)], value: u64) {
+        if let Some((_, alias)) = ALIASES.iter().find(|(name, _)| *name == metric.0) {
+            self.sample(*alias, labels, value);
+        }
+    }
+
+    fn sample(&mut self, metric: Metric, labels: &[(&str, &str)], value: impl Display) {
         let (_, lines) = self.0.entry(metric.0).or_insert_with(|| (metric, String::new()));
         let labels: Vec<String> = labels
             .iter()
@@ -221,12 +298,19 @@ async fn gather(front: &Front) -> Result<Page, Trouble> {
     if !leadership.is_self {
         return Ok(page);
     }
-    let own = load::nodes(look.rows()).await?;
-    let foreign = |name: &str| own.iter().any(|node| node.name == name && node.tenant.is_some());
-    // Everybody may read this: nothing of tenants is in it.
-    for (node, heard) in look.seen.nodes().filter(|(node, _)| !foreign(node)) {
-        page.put(NODE_ONLINE, &[("node", node)], u64::from(look.seen.online(node)));
-        for (pool, report) in &heard.pools {
+    let nodes = load::nodes(look.rows()).await?;
+    // The nodes come from the catalogue, because a new leader never hears from one that is down. Everybody may read
+    // this page, so the nodes of tenants are left out.
+    for row in nodes.iter().filter(|row| row.tenant.is_none()) {
+        let node = row.name.as_str();
+        // Right after an election, the satellites that were online have not connected yet.
+        let is_expected = row.online == Some(true) && look.seen.last(node).is_none() && !cluster.settled();
+        page.put(
+            NODE_ONLINE,
+            &[("node", node)],
+            u64::from(look.seen.online(node) || is_expected),
+        );
+        for (pool, report) in look.seen.last(node).iter().flat_map(|heard| &heard.pools) {
             let labels = [("node", node), ("pool", pool.as_str())];
             page.put(POOL_CAPACITY, &labels, report.capacity_bytes);
             page.put(POOL_FREE, &labels, report.free_bytes);
@@ -238,7 +322,7 @@ async fn gather(front: &Front) -> Result<Page, Trouble> {
         }
     }
     let rows = load::volumes_which(look.rows(), Which::All).await?;
-    let mut states: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut states = BTreeMap::from(STATES.map(|state| (status::volume_word(state), 0_u64)));
     let mut left = 0;
     for row in &rows {
         let volume = status::volume(row, &look.seen);
@@ -278,12 +362,25 @@ pub(super) async fn of_volumes(Extension(ctx): Extension<Context>, _: Params<Not
         for (metric, value) in OF_VOLUME.into_iter().zip(values(&volume)) {
             page.put(metric, &labels, value);
         }
+        let counters = volume
+            .attachments
+            .first()
+            .map(|first| first.counters)
+            .unwrap_or_default();
+        let held = [
+            counters.held_last_us,
+            counters.held_p99_us,
+            counters.held_longest_us,
+        ];
+        for (metric, microseconds) in HELD.into_iter().zip(held) {
+            page.put_duration(metric, &labels, microseconds);
+        }
     }
     Ok(answered(page.text().into()))
 }
 
 /// In the order of [`OF_VOLUME`].
-fn values(volume: &Volume) -> [u64; 15] {
+fn values(volume: &Volume) -> [u64; 12] {
     let count = |is: fn(&stor_api::objects::Replica) -> bool| {
         volume.replicas.iter().filter(|replica| is(replica)).count() as u64
     };
@@ -310,9 +407,6 @@ fn values(volume: &Volume) -> [u64; 15] {
         counters.writes,
         counters.written_bytes,
         counters.flushes,
-        counters.held_last_us,
-        counters.held_p99_us,
-        counters.held_longest_us,
     ]
 }
 
@@ -351,9 +445,40 @@ mod tests {
             .lines()
             .filter_map(|line| line.strip_prefix("| `stor_")?.split('`').next())
             .collect();
-        let all = OPEN.iter().chain(&OF_VOLUME);
+        let all = OPEN.iter().chain(&OF_VOLUME).chain(&HELD);
+        let all = all.chain(ALIASES.iter().map(|(_, alias)| alias));
         let made: BTreeSet<&str> = all.map(|metric| metric.0.trim_start_matches("stor_")).collect();
         assert_eq!(told, made);
+    }
+
+    #[test]
+    fn names_follow_the_prometheus_conventions() {
+        for (name, kind, _) in OPEN.iter().chain(&OF_VOLUME).chain(&HELD) {
+            assert_eq!(name.ends_with("_total"), *kind == "counter", "{name}");
+            assert!(!name.contains("microseconds"), "{name}");
+        }
+    }
+
+    #[test]
+    fn an_alias_has_the_same_value_in_its_own_unit() {
+        let mut page = Page::default();
+        page.put(TERM, &[], 7);
+        page.put_duration(HELD[0], &[("volume", "db1")], 2_000_450);
+        let text = page.text();
+        let samples: Vec<_> = text.lines().filter(|line| !line.starts_with('#')).collect();
+        let expected = [
+            "stor_raft_term 7",
+            "stor_raft_terms_total 7",
+            "stor_volume_held_last_microseconds{volume=\"db1\"} 2000450",
+            "stor_volume_held_last_seconds{volume=\"db1\"} 2.000450",
+        ];
+        assert_eq!(samples, expected);
+    }
+
+    #[test]
+    fn every_state_of_the_api_has_a_series() {
+        let schema = serde_json::to_value(<VolumeState as utoipa::PartialSchema>::schema()).unwrap();
+        assert_eq!(schema["enum"], serde_json::json!(STATES.map(status::volume_word)));
     }
 
     #[test]
