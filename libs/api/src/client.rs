@@ -24,6 +24,7 @@ mod endpoint;
 mod error;
 mod events;
 mod mutation;
+mod node;
 mod read;
 mod write;
 

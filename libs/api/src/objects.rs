@@ -14,7 +14,9 @@ mod token;
 mod volume;
 
 pub use enrollment::{Authority, AuthorityBehind, JoinToken, JoinTokenSpec, MemberRole, TokenRenewed};
-pub use node::{Disk, Mount, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec, NodeState, Transport};
+pub use node::{
+    Disk, Mount, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate, Transport,
+};
 pub use pool::{Class, ClassSpec, Orphan, OrphanRemoval, Pool, PoolChange, PoolSpec, PoolState};
 pub use snapshot::{
     RestoreSpec, Snapshot, SnapshotBlocks, SnapshotCopy, SnapshotCopyState, SnapshotPart, SnapshotSpec,

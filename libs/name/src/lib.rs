@@ -7,6 +7,8 @@
 //!
 //! Promises: a checked name is never `.` or `..`, has no `/`, no white space and no character a shell reads.
 
+pub mod address;
+
 use std::collections::BTreeMap;
 use std::fmt;
 

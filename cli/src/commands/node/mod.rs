@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use clap::Subcommand;
 use stor_api::client::{Client, Filter, Wish};
 use stor_api::objects::{
-    JoinTokenSpec, MemberRole, Node, NodeChange, NodeKind, NodeLeaving, NodeSpec, NodeState,
+    JoinTokenSpec, MemberRole, Node, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
 };
 
 use crate::commands::completion;
@@ -27,7 +27,7 @@ pub(crate) enum NodeVerb {
         /// Its name
         #[arg(value_parser = parse::node_name)]
         name: String,
-        /// Host name or IP address under which the other nodes reach it
+        /// Host name or IP address under which the other nodes reach it, without a port
         address: String,
         /// It only attaches volumes, has no pools
         #[arg(long)]
@@ -47,14 +47,17 @@ pub(crate) enum NodeVerb {
         #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
     },
-    /// Change properties
+    /// Change the address or properties
     Set {
         /// Its name
         #[arg(add = completion::nodes(), value_parser = parse::existing)]
         name: String,
         /// New value; `KEY=` removes the property; repeatable
-        #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property, required = true)]
+        #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property, required_unless_present = "address")]
         property: Vec<(String, String)>,
+        /// New host name or IP address, without a port
+        #[arg(long, value_name = "HOST")]
+        address: Option<String>,
     },
     /// Move all replicas away from a node, and place none there
     Drain {
@@ -143,23 +146,14 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
                 text
             })
         }
-        NodeVerb::Set { name, property } => {
-            let change = NodeChange {
-                properties: parse::properties(property)?,
-            };
-            if context
-                .planned(&Wish::ChangeNode {
-                    name: &name,
-                    change: &change,
-                })
-                .await?
-            {
-                return Ok(());
-            }
-            let node = client.change_node(&name, &change).await?;
-            context
-                .out
-                .object(&node, |node| format!("node {} changed\n", node.name))
+        NodeVerb::Set {
+            name,
+            property,
+            address,
+        } => {
+            let mut update = NodeUpdate::default();
+            (update.properties, update.address) = (parse::properties(property)?, address);
+            set(context, &name, &update).await
         }
         NodeVerb::Drain { name } => drain::empty(context, &name, drain::How::Drain).await,
         NodeVerb::Lost { name } => drain::empty(context, &name, drain::How::Lost).await,
@@ -183,6 +177,38 @@ pub(crate) async fn run(context: &Context, verb: NodeVerb) -> Result<(), Failure
                 &format!("node {name} forgotten"),
             )
         }
+    }
+}
+
+async fn set(context: &Context, name: &str, update: &NodeUpdate) -> Result<(), Failure> {
+    if context.dry_run {
+        let plan = context.client.plan_node_update(name, update).await?;
+        return context.out.plan(&plan);
+    }
+    let node = context.client.update_node(name, update).await?;
+    context
+        .out
+        .object(&node, |node| format!("node {} changed\n", node.name))?;
+    if update.address.is_some()
+        && let Some((host, port)) = node.data_address.as_ref().and_then(|at| at.rsplit_once(':'))
+        && host.trim_matches(['[', ']']) != node.address.trim_matches(['[', ']'])
+    {
+        context.out.remark(&format!(
+            "its replicas are still served at {host}:{port}; to move them, restart its satellite with {}",
+            data_flags(&node.address, port.parse().unwrap_or(DATA_PORT))
+        ));
+    }
+    Ok(())
+}
+
+/// The satellite's flags for serving replicas at `host`.
+fn data_flags(host: &str, port: u16) -> String {
+    let host = host.trim_matches(['[', ']']);
+    match host.parse::<IpAddr>() {
+        Ok(ip) => format!("--data-listen {}", SocketAddr::new(ip, port)),
+        // An IPv6 address with a zone.
+        Err(_) if host.contains(':') => format!("--data-listen [::]:{port} --data-address [{host}]:{port}"),
+        Err(_) => format!("--data-listen 0.0.0.0:{port} --data-address {host}:{port}"),
     }
 }
 
@@ -229,11 +255,7 @@ async fn start_line(client: &Client, node: &Node) -> Option<String> {
         line.extend([format!(" --controller {}", controller.peer_address)]);
     }
     if node.kind == NodeKind::Storage {
-        line.push_str(" --data-listen ");
-        line.extend([match node.address.parse::<IpAddr>() {
-            Ok(ip) => SocketAddr::new(ip, DATA_PORT).to_string(),
-            Err(_) => format!("0.0.0.0:{DATA_PORT} --data-address {}:{DATA_PORT}", node.address),
-        }]);
+        line.extend([" ", &data_flags(&node.address, DATA_PORT)]);
     }
     (!controllers.is_empty()).then_some(line)
 }
@@ -438,6 +460,17 @@ mod tests {
     fn one() {
         let now = "2026-01-01T00:00:04Z".parse().unwrap();
         insta::assert_snapshot!(plain(&describe(&nodes()[0], now)));
+    }
+
+    #[test]
+    fn the_satellite_listens_in_the_family_of_its_address() {
+        for (host, flags) in [
+            ("10.0.0.14", "--data-listen 10.0.0.14:3371"),
+            ("[fd00::50]", "--data-listen [fd00::50]:3371"),
+            ("n4", "--data-listen 0.0.0.0:3371 --data-address n4:3371"),
+        ] {
+            assert_eq!(data_flags(host, DATA_PORT), flags);
+        }
     }
 
     #[test]

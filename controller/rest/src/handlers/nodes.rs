@@ -1,13 +1,12 @@
 //! Nodes and their disks.
 
-use std::net::Ipv4Addr;
-
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
-use stor_api::objects::{Disk, Node, NodeChange, NodeKind, NodeSpec, Page};
+use stor_api::objects::{Disk, Node, NodeKind, NodeSpec, NodeUpdate, Page};
 use stor_api::problem::Problem;
 use stor_catalogue::command::{self, NodeWish};
+use stor_catalogue::feature_version::FAULT_RECOVERY;
 use stor_catalogue::{Action, load};
 use stor_cluster::cluster::Context;
 use stor_cluster::status;
@@ -87,37 +86,43 @@ pub(super) async fn create(
 
 /// A host name or address, without a port: the satellite tells its ports itself.
 fn check_address(address: &str) -> Result<(), Failure> {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '[' | ']' | '_' | '%');
-    // Numbers and dots alone are an IPv4 address or a slip of the pen, never a host's name.
-    let is_slip =
-        address.chars().all(|c| c.is_ascii_digit() || c == '.') && address.parse::<Ipv4Addr>().is_err();
-    if address.is_empty() || address.len() > 255 || !address.chars().all(allowed) || is_slip {
-        return Err(Failure::invalid(format!(
-            "{:?} is not an address",
-            address.chars().take(80).collect::<String>()
-        ))
-        .remedy("give the host name or IP address under which the other nodes reach it"));
-    }
-    Ok(())
+    name::address::check_host(address).map_err(|error| {
+        Failure::invalid(error).remedy(
+            "give the host name or IP address under which the other nodes reach it; the port is the satellite's \
+             (--data-listen)",
+        )
+    })
 }
 
-/// Change a node's properties.
+/// Change a node's address or properties.
 #[utoipa::path(patch, path = "/api/v1/nodes/{node}", operation_id = "nodes_set", tag = "nodes", params(("node" = String, Path), Manner),
-    request_body = NodeChange, responses((status = 200, body = Node), (status = "default", body = Problem)))]
+    request_body = NodeUpdate, responses((status = 200, body = Node), (status = "default", body = Problem)))]
 pub(super) async fn set(
     Extension(ctx): Extension<Context>,
     At(name): At<String>,
     Params(manner): Params<Manner>,
     IfMatch(expect): IfMatch,
-    Body(wanted): Body<NodeChange>,
+    Body(wanted): Body<NodeUpdate>,
 ) -> Answer {
     name::check_properties(&wanted.properties).map_err(Failure::invalid)?;
-    let step = format!("set {} properties of node {name}", wanted.properties.len());
+    let count = wanted.properties.len();
+    let mut step = format!("set {count} properties of node {name}");
+    if let Some(address) = &wanted.address {
+        check_address(address)?;
+        if load::level(ctx.look().await?.rows()).await? < FAULT_RECOVERY {
+            let title = "the address of a node can't be changed while a controller runs an older version";
+            return Err(Failure::conflict("state", title).remedy("upgrade all controllers first"));
+        }
+        step = match count {
+            0 => format!("set the address of node {name} to {address}"),
+            _ => format!("{step}, and its address to {address}"),
+        };
+    }
     let action = Action::ChangeNode {
         name: name.clone(),
         expect,
         properties: wanted.properties,
-        address: None,
+        address: wanted.address,
     };
     change(&ctx, manner, action, step, |_| {
         show_node(&ctx, &name, StatusCode::OK)

@@ -55,13 +55,27 @@ pub struct NodeSpec {
     pub tenant: Option<String>,
 }
 
-/// Changes a node. Absent fields stay.
+/// A [`NodeUpdate`] of properties alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeChange {
     /// New values; an empty value removes the property.
     #[serde(default)]
     pub properties: BTreeMap<String, String>,
+}
+
+/// Changes a node. Absent fields stay.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = NodeChange)]
+#[non_exhaustive]
+pub struct NodeUpdate {
+    /// New values; an empty value removes the property.
+    #[serde(default)]
+    pub properties: BTreeMap<String, String>,
+    /// The new host name or IP address, without a port. Engines dial the address that the node's satellite announces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
 }
 
 /// A machine with a satellite.

@@ -1,0 +1,32 @@
+//! Updates of a node's address and properties.
+
+use serde::de::DeserializeOwned;
+
+use super::{Client, Error, Wish};
+use crate::objects::{Node, NodeChange, NodeUpdate, Plan};
+
+impl Client {
+    /// Changes a node's address, its properties, or both.
+    pub async fn update_node(&self, name: &str, update: &NodeUpdate) -> Result<Node, Error> {
+        self.send_node_update(name, update, false).await
+    }
+
+    /// What [`Client::update_node`] would do.
+    pub async fn plan_node_update(&self, name: &str, update: &NodeUpdate) -> Result<Plan, Error> {
+        self.send_node_update(name, update, true).await
+    }
+
+    /// The request of [`Wish::ChangeNode`] with the larger body.
+    async fn send_node_update<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        update: &NodeUpdate,
+        dry_run: bool,
+    ) -> Result<T, Error> {
+        let change = &NodeChange::default();
+        let request = Wish::ChangeNode { name, change }.request(dry_run);
+        let body = serde_json::to_vec(update).ok();
+        let answer = self.call(&request.method, &request.path, body).await?;
+        answer.read(&request.path)
+    }
+}
