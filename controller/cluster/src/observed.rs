@@ -4,6 +4,8 @@
 //! Each report is complete, so that the newest one of a node replaces all before it. Readers take a cheap
 //! [`Observations`] and join it with rows of the catalogue; nothing here is ever written there as it is.
 
+pub mod duplicates;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,6 +22,8 @@ use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, SnapshotId, View, Volum
 use stor_replication::volume_row::VolumeRow;
 use tokio::sync::watch;
 use uuid::Uuid;
+
+use self::duplicates::{Conflict, Duplicates};
 
 /// How often a satellite reports.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -151,6 +155,7 @@ pub struct Observations {
     now: Instant,
     presumed: BTreeSet<String>,
     strangers: Vec<String>,
+    conflicts: Vec<Conflict>,
     /// How long whoever took these has listened.
     listened: Duration,
 }
@@ -163,6 +168,7 @@ impl Observations {
             now,
             presumed: BTreeSet::new(),
             strangers: Vec::new(),
+            conflicts: Vec::new(),
             listened: Duration::MAX,
         }
     }
@@ -183,6 +189,18 @@ impl Observations {
     /// Nodes that dialled in lately and are not registered.
     pub fn strangers(&self) -> &[String] {
         &self.strangers
+    }
+
+    /// Nodes that more than one machine claims to be.
+    pub fn conflicts(&self) -> &[Conflict] {
+        &self.conflicts
+    }
+
+    /// How long the node has sent no report, as far as this leader knows.
+    pub fn silence(&self, node: &str) -> Duration {
+        self.last(node).map_or(self.listened, |heard| {
+            self.now.saturating_duration_since(heard.at)
+        })
     }
 
     /// Takes nodes for online that were not heard yet: those the catalogue last recorded as online, while a new
@@ -282,6 +300,8 @@ impl Observations {
 pub struct Observed {
     nodes: Mutex<BTreeMap<String, Arc<Heard>>>,
     strangers: Mutex<BTreeMap<String, Instant>>,
+    /// Machines that run with the identity of another one.
+    pub(crate) duplicates: Duplicates,
     changes: watch::Sender<u64>,
 }
 
@@ -290,6 +310,7 @@ impl Default for Observed {
         Self {
             nodes: Mutex::default(),
             strangers: Mutex::default(),
+            duplicates: Duplicates::default(),
             changes: watch::Sender::new(0),
         }
     }
@@ -314,11 +335,13 @@ impl Observed {
     /// Forgets everything: what was heard by an earlier leadership says nothing about now.
     pub fn clear(&self) {
         self.lock().clear();
+        self.duplicates.clear();
     }
 
     /// Forgets a deleted node.
     pub fn forget(&self, node: &str) {
         self.lock().remove(node);
+        self.duplicates.forget(node);
     }
 
     /// All there is now.
@@ -330,6 +353,7 @@ impl Observed {
             .filter(|(node, seen)| seen.elapsed() < STRANGER && !look.nodes.contains_key(*node))
             .map(|(node, _)| node.clone())
             .collect();
+        look.conflicts = self.duplicates.conflicts(look.now);
         look
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use stor_pki::{Connector, Role, Trust};
 use stor_proto::satellite::satellites_client::SatellitesClient;
 use stor_proto::satellite::{
-    Answer, Believe, ChangeView, Desired, Detach, Disk, DiskIdentity, EngineState, EngineStatus,
+    Answer, Believe, ChangeView, Changed, Desired, Detach, Disk, DiskIdentity, EngineState, EngineStatus,
     FromController, FromSatellite, Hello, Orphan, PoolStatus, ReplicaState, ReplicaStatus, Request,
     SnapshotCopyStatus, Status, Stored, TransportProbe, change_view, from_controller, from_satellite,
     request,
@@ -53,6 +53,12 @@ pub(crate) struct Inside {
     pub(crate) orphans: Vec<Orphan>,
     /// A volume of others' on their disks.
     pub(crate) occupant: String,
+    /// What it says when it dials.
+    pub(crate) hello: Hello,
+    /// It keeps its connection and sends nothing, like a machine that has lost power.
+    pub(crate) frozen: bool,
+    /// It does not dial.
+    pub(crate) away: bool,
     asks: Vec<(request::Kind, oneshot::Sender<Answer>)>,
 }
 
@@ -71,15 +77,22 @@ impl Drop for Satellite {
 
 impl Satellite {
     pub(crate) fn start(name: &str, controllers: Vec<SocketAddr>, trust: Trust) -> Self {
-        let inside = Arc::new(Mutex::new(Inside::default()));
-        let (name, shared, shown) = (name.to_owned(), Arc::clone(&inside), trust.clone());
+        Self::start_as(hello(name), controllers, trust)
+    }
+
+    pub(crate) fn start_as(hello: Hello, controllers: Vec<SocketAddr>, trust: Trust) -> Self {
+        let inside = Arc::new(Mutex::new(Inside {
+            hello,
+            ..Inside::default()
+        }));
+        let (shared, shown) = (Arc::clone(&inside), trust.clone());
         let task = tokio::spawn(async move {
             let mut leader: Option<String> = None;
             for turn in 0.. {
                 let address = leader
                     .take()
                     .unwrap_or_else(|| format!("https://{}", controllers[turn % controllers.len()]));
-                match session(&name, address, &trust, &shared).await {
+                match session(address, &trust, &shared).await {
                     Ok(()) => {}
                     Err(status) => {
                         leader = status
@@ -87,7 +100,11 @@ impl Satellite {
                             .get("stor-leader")
                             .and_then(|value| value.to_str().ok())
                             .map(str::to_owned);
-                        shared.lock().unwrap().refused = Some(status);
+                        let mut inside = shared.lock().unwrap();
+                        // Satellites that send a process id record the verdict.
+                        inside.hello.duplicate |=
+                            status.code() == tonic::Code::AlreadyExists && !inside.hello.process.is_empty();
+                        inside.refused = Some(status);
                     }
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -151,7 +168,7 @@ pub(crate) fn identity() -> DiskIdentity {
     }
 }
 
-fn hello(name: &str) -> Hello {
+pub(crate) fn hello(name: &str) -> Hello {
     let transport = |name: &str, available, remedy: &str| TransportProbe {
         name: name.into(),
         available,
@@ -175,12 +192,11 @@ fn hello(name: &str) -> Hello {
     }
 }
 
-async fn session(
-    name: &str,
-    address: String,
-    trust: &Trust,
-    inside: &Arc<Mutex<Inside>>,
-) -> Result<(), tonic::Status> {
+async fn session(address: String, trust: &Trust, inside: &Arc<Mutex<Inside>>) -> Result<(), tonic::Status> {
+    if inside.lock().unwrap().away {
+        return Ok(());
+    }
+    let hello = inside.lock().unwrap().hello.clone();
     let connector = Connector::to_any(trust, Role::Controller);
     let channel = Endpoint::from_shared(address)
         .unwrap()
@@ -190,19 +206,25 @@ async fn session(
     let mut client = SatellitesClient::new(channel);
     let (out, outgoing) = mpsc::channel(64);
     let send = |kind| FromSatellite { kind: Some(kind) };
-    out.send(send(from_satellite::Kind::Hello(hello(name))))
-        .await
-        .unwrap();
+    out.send(send(from_satellite::Kind::Hello(hello))).await.unwrap();
     let mut incoming = client.session(ReceiverStream::new(outgoing)).await?.into_inner();
     inside.lock().unwrap().sessions += 1;
     let mut waiting: BTreeMap<u64, oneshot::Sender<Answer>> = BTreeMap::new();
     let mut next = 1;
     let mut tick = tokio::time::interval(Duration::from_millis(20));
     loop {
+        while inside.lock().unwrap().frozen {
+            tick.tick().await;
+        }
+        if inside.lock().unwrap().away {
+            return Ok(());
+        }
         tokio::select! {
             message = incoming.next() => match message {
                 None => return Ok(()),
-                Some(message) => hear(message?, inside, &mut waiting),
+                Some(message) => if let Some(answer) = hear(message?, inside, &mut waiting) {
+                    out.send(send(answer)).await.ok();
+                },
             },
             _ = tick.tick() => {
                 let (status, stops) = status(inside);
@@ -227,7 +249,7 @@ fn hear(
     message: FromController,
     inside: &Mutex<Inside>,
     waiting: &mut BTreeMap<u64, oneshot::Sender<Answer>>,
-) {
+) -> Option<from_satellite::Kind> {
     match message.kind.unwrap() {
         from_controller::Kind::Welcome(welcome) => inside.lock().unwrap().controllers = welcome.controllers,
         from_controller::Kind::Desired(desired) => {
@@ -241,8 +263,16 @@ fn hear(
             }
         }
         from_controller::Kind::Believe(believe) => inside.lock().unwrap().believe.push(believe),
+        from_controller::Kind::FindChanges(find) if find.volume_id.is_empty() => {
+            return Some(from_satellite::Kind::Changed(Changed {
+                id: find.id,
+                error: "no volume".into(),
+                ..Changed::default()
+            }));
+        }
         from_controller::Kind::RemoveOrphans(_) | from_controller::Kind::FindChanges(_) => {}
     }
+    None
 }
 
 /// What the node reports, and the detaches of engines that are to stop.

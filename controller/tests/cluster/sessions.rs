@@ -1,5 +1,8 @@
 //! What satellites and the leader say to each other.
 
+mod duplicates;
+mod node_address;
+
 use stor_api::client::{Error, Filter};
 use stor_api::objects::{NodeKind, PoolSpec, ReplicaState, VolumeState};
 use stor_attach_token::{Asked, Keyring, PublicKey, Seconds, TrustedKey};
@@ -85,12 +88,12 @@ async fn an_unknown_node_is_told_what_to_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_names_the_leader_and_a_second_session_replaces_the_first() {
+async fn a_follower_names_the_leader() {
     let (_root, controllers) = cluster(3).await;
     let client = controllers[0].client();
     client.create_node(&node("s1", NodeKind::Storage)).await.unwrap();
     let trust = trust(&client, &[controllers[2].peer], "s1").await;
-    let first = Satellite::start("s1", vec![controllers[2].peer], trust.clone());
+    let first = Satellite::start("s1", vec![controllers[2].peer], trust);
     until("it found the leader", async || {
         first.inside.lock().unwrap().desired.is_some()
     })
@@ -101,16 +104,6 @@ async fn a_follower_names_the_leader_and_a_second_session_replaces_the_first() {
         status.metadata().get("stor-leader").unwrap().to_str().unwrap(),
         format!("https://{}", controllers[0].peer)
     );
-    let sessions = first.inside.lock().unwrap().sessions;
-    let second = Satellite::start("s1", vec![controllers[0].peer], trust);
-    until("the second is served", async || {
-        second.inside.lock().unwrap().desired.is_some()
-    })
-    .await;
-    until("the first was ended and came again", async || {
-        first.inside.lock().unwrap().sessions > sessions
-    })
-    .await;
     for controller in controllers {
         controller.running.stop().await;
     }

@@ -8,11 +8,12 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::local_api::{self, Attached};
+use super::quarantine::{self, Quarantine};
 use super::session::Order;
 use super::storage::{Done, Storage};
 use super::{AgentError, Ending};
 use crate::attach::{Volumes, process};
-use crate::desired::{Accepted, Store, StoreError};
+use crate::desired::{Accepted, Desired, Store, StoreError};
 use crate::pool::disk::lsblk::{Disk, Looks};
 use crate::pool::disk::scan_cache::Disks;
 use crate::pool::mounts::{self, Mount};
@@ -64,6 +65,8 @@ pub(super) struct Node {
     retried: Instant,
     /// The last trouble that was logged.
     said: String,
+    /// The leader has refused this machine as a duplicate, and has sent no desired state since.
+    quarantined: bool,
 }
 
 enum Event {
@@ -90,6 +93,7 @@ impl Node {
         looks: Looks,
     ) -> Self {
         Self {
+            quarantined: Quarantine::load(&paths).key().is_some(),
             paths,
             store,
             storage,
@@ -120,7 +124,12 @@ impl Node {
         let disks = tokio::spawn(watch_disks(self.looks, disks));
         let changed = Arc::clone(&self.changed);
         let (mut next_look, mut since) = (Instant::now(), None);
-        self.make_it_so();
+        if self.quarantined {
+            // No pool is opened: its disks may be shared with the original.
+            self.quarantine();
+        } else {
+            self.make_it_so();
+        }
         loop {
             let event = tokio::select! {
                 // Biased: the end must not wait behind a storm of news.
@@ -177,6 +186,12 @@ impl Node {
             Event::Ordered(order) => match *order {
                 Order::Remove(remove) => self.storage.remove_orphans(remove),
                 Order::FindChanges(find, answer) => self.storage.find_changes(&find, answer),
+                Order::Quarantine if self.quarantined => {}
+                Order::Quarantine => {
+                    if let Some(restricted) = self.quarantine() {
+                        self.storage.set(&restricted);
+                    }
+                }
             },
             Event::Volumes | Event::End(_) => {}
             Event::Tick => {
@@ -194,6 +209,7 @@ impl Node {
             Err(error) => self.trouble(Err(error.into())),
         }
         if self.volumes.any_ended()
+            && !self.quarantined
             && let Some(desired) = self.store.desired()
         {
             self.volumes.set(desired);
@@ -245,7 +261,23 @@ impl Node {
             }
         }
         self.said.clear();
+        self.quarantined = false;
         self.make_it_so();
+    }
+
+    /// Ends the engines and their devices. Returns what is left of the desired state.
+    fn quarantine(&mut self) -> Option<Desired> {
+        tracing::error!(
+            "another machine runs as this node; this one runs no engines and serves no replicas until it joins \
+             with a new token"
+        );
+        (self.quarantined, self.unwritten) = (true, None);
+        quarantine::kill_engines(&self.paths);
+        let restricted = self.store.desired().map(quarantine::restrict);
+        self.volumes
+            .set(restricted.as_ref().unwrap_or(&Desired::default()));
+        self.attached.send_replace(Vec::new());
+        restricted
     }
 
     fn make_it_so(&mut self) {

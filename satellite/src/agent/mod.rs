@@ -10,6 +10,7 @@ pub mod enrollment;
 pub mod inventory;
 mod local_api;
 mod main_loop;
+pub mod quarantine;
 pub mod session;
 pub mod storage;
 pub mod timeline;
@@ -39,6 +40,7 @@ use enrollment::{MemberError, Papers};
 use inventory::{Known, KnownError};
 use local_api::Door;
 use main_loop::Node;
+use quarantine::Quarantine;
 use timeline::{Pin, PinError};
 
 /// Messages between the agent's parts; each part is quick to take them.
@@ -105,6 +107,9 @@ pub enum AgentError {
         /// Where the server listens.
         address: SocketAddr,
     },
+    /// The address for other nodes cannot be dialled.
+    #[error("--data-address: {0}; give HOST:PORT under which the other nodes reach this one")]
+    DataAddress(#[from] stor_name::address::AddressError),
     /// The kernel does not say which boot this is.
     #[error("cannot read the kernel's boot id: {0}; is /proc mounted?")]
     BootId(#[source] io::Error),
@@ -123,6 +128,7 @@ pub enum AgentError {
 /// Not cancel-safe: what it has begun is left as by a kill.
 pub async fn run(options: Options, ending: watch::Receiver<Option<Ending>>) -> Result<(), AgentError> {
     crate::failpoint::arm(&options.node);
+    check_address(options.data_listen, options.data_address.as_deref())?;
     let state = StateDir::open(&options.state_dir, &options.node)?;
     let paths = state.paths().clone();
     let store = Store::load(&paths.desired())?;
@@ -276,7 +282,9 @@ impl Member {
         self.peers.show(trust.clone());
         let kept = papers.kept(&trust, self.kept);
         let dialer = Dialer::new(self.options.controllers.clone(), self.paths.controllers());
-        let session = Session::new(hello, dialer, &trust, ends).pinned(pin);
+        let session = Session::new(hello, dialer, &trust, ends)
+            .pinned(pin)
+            .with_quarantine(Quarantine::load(&self.paths));
         let _session = match session::run_apart(session) {
             Ok(session) => session,
             Err(error) => return AgentError::Session(error),
@@ -290,6 +298,7 @@ impl Member {
 
 /// Whether other nodes can dial a server that is to listen there.
 pub fn check_address(listen: Option<SocketAddr>, address: Option<&str>) -> Result<(), AgentError> {
+    address.map(stor_name::address::check_host_and_port).transpose()?;
     match listen.filter(|listen| listen.ip().is_unspecified() && address.is_none()) {
         Some(address) => Err(AgentError::NoDataAddress { address }),
         None => Ok(()),

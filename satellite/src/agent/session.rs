@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stor_pki::{Connector, Role, Trust};
+use stor_pki::{Connector, KeyId, Role, Trust};
 use stor_proto::satellite as proto;
 use stor_proto::satellite::from_controller::Kind as FromController;
 use stor_proto::satellite::from_satellite::Kind as FromSatellite;
@@ -24,6 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Streaming};
 
 use super::controller_selection::Dialer;
+use super::quarantine::Quarantine;
 use super::timeline::{Pin, PinError};
 use crate::catalogue_requests::{Ask, Reply};
 use crate::desired::volume_row::Volume;
@@ -149,6 +150,8 @@ pub enum Order {
     Remove(proto::RemoveOrphans),
     /// Look into copies of snapshots, and answer here.
     FindChanges(proto::FindChanges, mpsc::Sender<proto::FromSatellite>),
+    /// Stop acting as the node: another machine is it.
+    Quarantine,
 }
 
 /// The session's task.
@@ -163,6 +166,7 @@ pub struct Session {
     next_id: u64,
     said: String,
     pin: Option<Pin>,
+    quarantine: Option<Quarantine>,
 }
 
 #[derive(Debug)]
@@ -198,6 +202,7 @@ impl Session {
             next_id: 1,
             said: String::new(),
             pin: None,
+            quarantine: None,
         }
     }
 
@@ -208,13 +213,24 @@ impl Session {
         self
     }
 
+    /// Records a refusal as a duplicate, and repeats it to every leader.
+    #[must_use]
+    pub fn with_quarantine(mut self, quarantine: Quarantine) -> Self {
+        self.quarantine = Some(quarantine);
+        self
+    }
+
     /// Dials until the agent ends. Cancel-safe: what was asked and not answered is lost with the asker.
     pub async fn run(mut self) {
         loop {
             let next = self.dialer.choose();
             tokio::time::sleep(next.pause).await;
+            let key = self.trust.credentials().public_key().ok().map(|key| key.id());
+            let refused_key = self.quarantine.as_ref().and_then(Quarantine::key);
+            self.hello.duplicate = refused_key.is_some() && refused_key == key.as_ref();
             let error = match self.connect(&next.address).await {
                 Ok(connection) => {
+                    self.set_quarantine(None).await;
                     tracing::info!(controller = %next.address, "session with the leading controller began");
                     self.said.clear();
                     self.serve(connection).await
@@ -227,10 +243,32 @@ impl Session {
                     self.dialer.leads(leader.clone());
                     continue;
                 }
+                SessionError::Refused(status) if status.code() == Code::AlreadyExists => {
+                    self.set_quarantine(key).await;
+                    self.dialer.failed();
+                }
                 error if error.is_silence() => self.dialer.silent(&next.address),
                 _ => self.dialer.failed(),
             }
             self.say(&next.address, &error);
+        }
+    }
+
+    async fn set_quarantine(&mut self, key: Option<KeyId>) {
+        let Some(quarantine) = &mut self.quarantine else {
+            return;
+        };
+        if !quarantine.set(key) {
+            return;
+        }
+        let record = quarantine.clone();
+        // The queue is closed only when the agent ends.
+        if record.key().is_some() && self.ends.orders.send(Order::Quarantine).await.is_err() {
+            return;
+        }
+        let stored = tokio::task::spawn_blocking(move || record.store());
+        if timeout(KEEP_DEADLINE, stored).await.is_err() {
+            tracing::warn!("the quarantine record is not stored yet: the disk does not answer");
         }
     }
 

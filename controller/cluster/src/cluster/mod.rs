@@ -4,6 +4,7 @@
 mod context;
 mod followers;
 mod grpc;
+mod liveness;
 mod registration_limit;
 mod sessions;
 
@@ -11,8 +12,9 @@ pub use context::Context;
 pub use followers::Followers;
 pub use grpc::https;
 pub(crate) use grpc::{not_leader, trouble};
-pub(crate) use sessions::Outgoing;
+pub(crate) use liveness::{Liveness, Probed};
 pub use sessions::Sessions;
+pub(crate) use sessions::{Claim, Outgoing};
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

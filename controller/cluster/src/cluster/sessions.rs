@@ -1,13 +1,13 @@
 //! The open sessions, and how they learn that what their node should hold may have changed.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use stor_proto::satellite::{Changed, FindChanges, FromController, from_controller};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio_util::sync::CancellationToken;
 
+use super::Liveness;
 use super::registration_limit::News;
 
 /// The queue of messages to one satellite.
@@ -38,30 +38,68 @@ const MOST_LOOKS: usize = 64;
 struct Open {
     /// Entry of the log that last touched what the node should hold.
     desired: watch::Sender<u64>,
-    replaced: CancellationToken,
+    liveness: Arc<Liveness>,
     out: Outgoing,
 }
 
-impl Sessions {
-    pub(crate) fn begin(&self, node: &str, out: &Outgoing) -> (watch::Receiver<u64>, CancellationToken) {
-        let (sender, receiver) = watch::channel(0);
-        let replaced = CancellationToken::new();
-        let open = Open {
-            desired: sender,
-            replaced: replaced.clone(),
-            out: out.clone(),
-        };
-        if let Some(old) = self.lock().insert(node.to_owned(), open) {
-            old.replaced.cancel();
+/// A session's exclusive hold on its node. Dropping it ends the registration.
+#[derive(Debug)]
+pub(crate) struct Claim<'a> {
+    sessions: &'a Sessions,
+    node: &'a str,
+    pub(crate) liveness: Arc<Liveness>,
+    /// Changes when the node's desired state may have changed.
+    pub(crate) touched: watch::Receiver<u64>,
+    /// See [`Liveness::requests`].
+    pub(crate) probes: watch::Receiver<u64>,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        let mut open = self.sessions.lock();
+        let is_mine = |open: &Open| Arc::ptr_eq(&open.liveness, &self.liveness);
+        if open.get(self.node).is_some_and(is_mine) {
+            open.remove(self.node);
         }
-        (receiver, replaced)
+        self.liveness.ended.cancel();
+    }
+}
+
+impl Sessions {
+    /// The node's open session.
+    pub(crate) fn current(&self, node: &str) -> Option<Arc<Liveness>> {
+        self.lock().get(node).map(|open| Arc::clone(&open.liveness))
     }
 
-    /// Ends the registration, unless a newer session has taken the place.
-    pub(crate) fn end(&self, node: &str, mine: &CancellationToken) {
-        if !mine.is_cancelled() {
-            self.lock().remove(node);
+    /// Registers a session in place of `dead`. `None` if the node has any other session.
+    pub(crate) fn claim<'a>(
+        &'a self,
+        node: &'a str,
+        out: &Outgoing,
+        dead: Option<&Arc<Liveness>>,
+    ) -> Option<Claim<'a>> {
+        let mut all = self.lock();
+        if let Some(old) = all.get(node) {
+            dead.filter(|dead| Arc::ptr_eq(dead, &old.liveness))?
+                .ended
+                .cancel();
         }
+        let (desired, touched) = watch::channel(0);
+        let liveness = Arc::new(Liveness::new());
+        let claim = Claim {
+            sessions: self,
+            node,
+            touched,
+            probes: liveness.requests(),
+            liveness: Arc::clone(&liveness),
+        };
+        let open = Open {
+            desired,
+            liveness,
+            out: out.clone(),
+        };
+        all.insert(node.to_owned(), open);
+        Some(claim)
     }
 
     /// Tells sessions that their node's desired state may have changed.
@@ -81,7 +119,7 @@ impl Sessions {
     /// Ends the session of a deleted node.
     pub fn close(&self, node: &str) {
         if let Some(open) = self.lock().remove(node) {
-            open.replaced.cancel();
+            open.liveness.ended.cancel();
         }
     }
 

@@ -135,7 +135,10 @@ impl Members for Service {
         }
         tracing::info!(%who, ?from, "joined the cluster");
         // Whoever had the name before is somebody else now.
-        self.cluster.sessions.close(&who.name);
+        if who.role == Role::Node {
+            self.cluster.sessions.close(&who.name);
+            self.cluster.observed.duplicates.enroll(&who.name);
+        }
         self.issue(&who, &key, &request.hosts).await
     }
 

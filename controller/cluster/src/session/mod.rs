@@ -4,9 +4,10 @@
 //! Hello ──► known node? ──► Welcome, Desired ──► Status in, Desired out when it changed, Requests answered
 //! ```
 //!
-//! A second session of a node replaces the first. When leadership is lost, all sessions end, so that
-//! satellites dial the new leader. Nothing in a session is state: it can end at any moment.
+//! A second session of a node replaces the first only if that one is dead (see `admission`). When leadership is lost,
+//! all sessions end, so that satellites dial the new leader. Nothing in a session is state: it can end at any moment.
 
+mod admission;
 pub mod desired;
 mod limits;
 mod notify;
@@ -21,13 +22,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::Stream;
 use stor_attach_token::Seconds;
-use stor_pki::{Caller, Identity, KeyId, Role};
+use stor_pki::{Caller, KeyId, Role};
 use stor_proto::Features;
 use stor_proto::satellite::satellites_server::Satellites;
 use stor_proto::satellite::{
-    Believe, Desired, FromController, FromSatellite, Hello, Welcome, from_controller, from_satellite,
+    Believe, Desired, FindChanges, FromController, FromSatellite, Welcome, from_controller, from_satellite,
 };
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -36,13 +37,13 @@ use tonic::{Code, Request, Response, Status, Streaming};
 pub use limits::Measured;
 pub use notify::follow_desired;
 
-use crate::cluster::{Cluster, Outgoing, https, not_leader, now, trouble};
+use self::admission::Peer;
+use crate::cluster::{Claim, Cluster, Liveness, Outgoing, https, not_leader, now, trouble};
 use crate::observed::{HEARTBEAT, Heard};
 use crate::security::attach_tokens::{self, Issuer};
 use crate::security::ca_rotation;
-use crate::security::enrollment;
-use stor_catalogue::row::{self, History};
-use stor_catalogue::{Action, Kind, Object, Refused, load};
+use stor_catalogue::load;
+use stor_catalogue::row::History;
 use stor_host::log_limit::SharedLogLimiter;
 
 /// Version of the protocol spoken.
@@ -61,6 +62,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const RENEW_LOOK: Duration = Duration::from_secs(5);
 /// A session without any message for this long is dead: its satellite is gone or stuck.
 const SILENCE: Duration = Duration::from_secs(15);
+/// Set in the id of a [`FindChanges`] that is a liveness probe. Satellites of every release answer that message.
+const PROBE: u64 = 1 << 63;
 
 /// The gRPC service; see [`Measured`].
 #[derive(Clone, Debug)]
@@ -81,16 +84,24 @@ impl Satellites for Service {
         if !self.cluster.leads() {
             return Err(not_leader(&self.cluster));
         }
-        let who = Caller::require(&request, Role::Node)?.clone();
-        let key = Caller::key_of(&request);
+        let source = request.extensions().get::<Caller>().and_then(Caller::address);
+        let peer = Peer {
+            who: Caller::require(&request, Role::Node)?.clone(),
+            key: Caller::key_of(&request),
+            source: source.map(|source| source.ip().to_canonical()),
+        };
         let (out, receiver) = mpsc::channel(OUTGOING);
         let (cluster, ended) = (Arc::clone(&self.cluster), Arc::clone(&self.ended));
         tokio::spawn(async move {
-            if let Err(status) = run(&cluster, (&who, &key), request.into_inner(), &out).await {
+            if let Err(status) = run(&cluster, &peer, request.into_inner(), &out).await {
                 // Of a node that is refused; others end for reasons of their own.
                 let refused = matches!(
                     status.code(),
-                    Code::NotFound | Code::FailedPrecondition | Code::PermissionDenied
+                    Code::NotFound
+                        | Code::FailedPrecondition
+                        | Code::PermissionDenied
+                        | Code::AlreadyExists
+                        | Code::Unavailable
                 );
                 let times = if refused {
                     ended.admit(status.message())
@@ -116,7 +127,7 @@ fn controllers(cluster: &Cluster) -> Vec<String> {
 
 async fn run(
     cluster: &Arc<Cluster>,
-    (who, key): (&Identity, &KeyId),
+    peer: &Peer,
     mut incoming: Streaming<FromSatellite>,
     out: &Outgoing,
 ) -> Result<(), Status> {
@@ -138,14 +149,14 @@ async fn run(
         );
         return Err(Status::failed_precondition(message));
     }
+    let Peer { who, key, .. } = peer;
     if who.name != hello.node {
         return Err(Status::permission_denied(format!(
             "{who} can't speak for node {}",
             hello.node
         )));
     }
-    let row = admit(cluster, &hello, (who, key)).await?;
-    let (touched, replaced) = cluster.sessions.begin(&hello.node, out);
+    let (row, mut claim) = admission::admit(cluster, &hello, peer, out).await?;
     tracing::info!(node = %hello.node, version = %hello.version, "a satellite is connected");
     let session = Session {
         cluster,
@@ -165,59 +176,7 @@ async fn run(
         keep: false,
         turn: Seconds::default(),
     };
-    let result = session.serve(incoming, touched, &replaced).await;
-    cluster.sessions.end(&hello.node, &replaced);
-    result
-}
-
-/// Checks that the node is registered and records what it says of itself.
-async fn admit(
-    cluster: &Cluster,
-    hello: &Hello,
-    (who, key): (&Identity, &KeyId),
-) -> Result<row::Node, Status> {
-    let mut look = cluster.look().await.map_err(|t| trouble(cluster, &t))?;
-    let unknown = || {
-        Status::not_found(format!(
-            "there is no node {}; register it first: storctl node create {} ADDRESS",
-            hello.node, hello.node
-        ))
-    };
-    let row = load::node(look.rows(), &hello.node)
-        .await
-        .map_err(|e| trouble(cluster, &e.into()))?
-        .ok_or_else(|| {
-            cluster.observed.stranger(&hello.node);
-            unknown()
-        })?;
-    drop(look);
-    enrollment::check_key(cluster, who, key).await?;
-    let seen = wire::seen(hello);
-    let same = row.data_address == seen.data_address
-        && row.version.as_ref() == Some(&seen.version)
-        && row.boot_id.as_ref() == Some(&seen.boot_id)
-        && row.transports == seen.transports;
-    if same {
-        return Ok(row);
-    }
-    if !cluster.sessions.news.take(&hello.node, Instant::now()) {
-        return Err(Status::resource_exhausted(format!(
-            "node {} says something else of itself each time it connects (its version, boot, address or transports): once a \
-             minute is enough; do several machines run under its name?",
-            hello.node
-        )));
-    }
-    let action = Action::NodeSeen {
-        name: hello.node.clone(),
-        seen,
-    };
-    match cluster.propose(action).await.map_err(|t| trouble(cluster, &t))? {
-        Ok(_) => Ok(row),
-        Err(Refused::NoSuch {
-            object: Object { kind: Kind::Node, .. },
-        }) => Err(unknown()),
-        Err(refused) => Err(Status::failed_precondition(refused.to_string())),
-    }
+    session.serve(incoming, &mut claim).await
 }
 
 /// The history of the catalogue. It never changes while a controller runs: a restore makes another cluster.
@@ -256,6 +215,7 @@ struct Session<'a> {
 enum Wake {
     Message(Option<Result<Box<FromSatellite>, Status>>),
     Touched,
+    Probe,
     Time,
     Papers,
     NotLeader,
@@ -269,8 +229,7 @@ impl Session<'_> {
     async fn serve(
         mut self,
         mut incoming: Streaming<FromSatellite>,
-        mut touched: watch::Receiver<u64>,
-        replaced: &CancellationToken,
+        claim: &mut Claim<'_>,
     ) -> Result<(), Status> {
         let mut leadership = self.cluster.raft.leadership();
         let history = history(self.cluster).await?;
@@ -292,11 +251,12 @@ impl Session<'_> {
         loop {
             let wake = tokio::select! {
                 biased;
-                () = replaced.cancelled() => Wake::Replaced,
+                () = claim.liveness.ended.cancelled() => Wake::Replaced,
                 lost = leadership.wait_for(|l| !l.is_self) => { drop(lost); Wake::NotLeader }
                 () = self.out.closed() => Wake::HungUp,
                 () = self.stuck.cancelled() => Wake::Stuck,
-                changed = touched.changed() => if changed.is_ok() { Wake::Touched } else { Wake::Replaced },
+                Ok(()) = claim.probes.changed() => Wake::Probe,
+                changed = claim.touched.changed() => if changed.is_ok() { Wake::Touched } else { Wake::Replaced },
                 _ = time.tick() => Wake::Time,
                 _ = papers.changed() => Wake::Papers,
                 // From what was heard last: the other wake-ups are no sign of life.
@@ -313,7 +273,7 @@ impl Session<'_> {
                 self.send(from_controller::Kind::Welcome(welcome.clone())).await?;
             }
             match wake {
-                Wake::Message(Some(Ok(message))) => self.hear(*message).await?,
+                Wake::Message(Some(Ok(message))) => self.hear(*message, &claim.liveness).await?,
                 Wake::Message(Some(Err(status))) => return Err(status),
                 Wake::Message(None) | Wake::HungUp => return Ok(()),
                 Wake::Time if self.turn == attach_tokens::turn(self.node, Seconds::now()) => {}
@@ -322,6 +282,13 @@ impl Session<'_> {
                     if self.believe.as_ref().is_none_or(|(_, keep)| *keep != self.keep) {
                         self.send_believe().await?;
                     }
+                }
+                Wake::Probe => {
+                    let probe = FindChanges {
+                        id: PROBE | *claim.probes.borrow_and_update(),
+                        ..FindChanges::default()
+                    };
+                    self.send(from_controller::Kind::FindChanges(probe)).await?;
                 }
                 Wake::Papers => self.send_believe().await?,
                 Wake::NotLeader => return Err(not_leader(self.cluster)),
@@ -336,7 +303,8 @@ impl Session<'_> {
         }
     }
 
-    async fn hear(&self, message: FromSatellite) -> Result<(), Status> {
+    async fn hear(&self, message: FromSatellite, liveness: &Liveness) -> Result<(), Status> {
+        liveness.hear();
         match message.kind {
             Some(from_satellite::Kind::Status(mut status)) => {
                 // It attaches volumes, and there is nothing else that it could know better than the cluster's own nodes.
@@ -383,6 +351,10 @@ impl Session<'_> {
                         tokio::time::sleep_until(turn).await;
                     }
                 });
+                Ok(())
+            }
+            Some(from_satellite::Kind::Changed(changed)) if changed.id & PROBE != 0 => {
+                liveness.answer(changed.id & !PROBE);
                 Ok(())
             }
             Some(from_satellite::Kind::Changed(changed)) => {

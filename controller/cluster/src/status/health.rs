@@ -61,6 +61,7 @@ pub struct Facts<'a> {
 pub fn status(facts: Facts<'_>) -> Status {
     let mut checks = controllers(&facts.controllers);
     checks.extend(nodes(facts.nodes));
+    checks.extend(super::duplicates::checks(&facts));
     checks.extend(pools(facts.pools));
     checks.extend(left_pools(facts.seen));
     checks.extend(volumes(facts.rows, facts.volumes));

@@ -1,6 +1,7 @@
 //! The API's objects, made from the catalogue's rows and what satellites report. Pure: rows and
 //! observations in, objects out.
 
+mod duplicates;
 mod evacuation;
 mod fsck;
 mod health;

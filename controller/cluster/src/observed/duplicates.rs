@@ -1,0 +1,189 @@
+//! The leader's record of machines that were refused because another machine runs as the same node.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A duplicate dials at least twice a second. After this silence it is no longer reported.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this silence a duplicate is forgotten.
+const RETENTION: Duration = Duration::from_mins(10);
+/// Duplicates that are recorded for one node.
+const MAX_PER_NODE: usize = 4;
+
+/// What tells one satellite from another with the same certificate. A memory snapshot may equal its original.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Machine {
+    /// The source address of its connection.
+    pub source: Option<IpAddr>,
+    /// `host:port` of its replica server.
+    pub data_address: Option<String>,
+    /// The kernel's boot id.
+    pub boot_id: String,
+    /// The id of the satellite process; empty in release 0.1.0.
+    pub process: String,
+}
+
+impl fmt::Display for Machine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the machine")?;
+        if let Some(source) = self.source {
+            write!(f, " at {source}")?;
+        }
+        // The node chooses these texts.
+        write!(f, " (boot id {}", self.boot_id.escape_debug())?;
+        if let Some(address) = &self.data_address {
+            write!(f, ", replica server {}", address.escape_debug())?;
+        }
+        f.write_str(")")
+    }
+}
+
+/// The machines that presently claim one node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Conflict {
+    /// The node.
+    pub node: String,
+    /// The machine that this leader admitted last, if any.
+    pub admitted: Option<Machine>,
+    /// The machines that are refused.
+    pub refused: Vec<Machine>,
+}
+
+#[derive(Debug)]
+struct Refusal {
+    machine: Machine,
+    last: Instant,
+    /// A single refusal may be that of a delayed hello of the admitted satellite.
+    repeated: bool,
+}
+
+#[derive(Debug, Default)]
+struct Claims {
+    admitted: Option<Machine>,
+    refusals: Vec<Refusal>,
+    /// The node has joined with a new key, and no machine was admitted since.
+    enrolled: bool,
+}
+
+/// Admitted and refused machines by node.
+#[derive(Debug, Default)]
+pub struct Duplicates(Mutex<BTreeMap<String, Claims>>);
+
+impl Duplicates {
+    /// Records the machine that has the node's session.
+    pub(crate) fn admit(&self, node: &str, machine: Machine) {
+        let mut all = self.lock();
+        let claims = all.entry(node.to_owned()).or_default();
+        (claims.admitted, claims.enrolled) = (Some(machine), false);
+    }
+
+    /// Records that a machine was refused as a duplicate.
+    pub(crate) fn refuse(&self, node: &str, machine: &Machine, now: Instant) {
+        let mut all = self.lock();
+        let refusals = &mut all.entry(node.to_owned()).or_default().refusals;
+        let repeated = refusals.iter().any(|one| one.machine == *machine);
+        refusals.retain(|one| one.machine != *machine);
+        if refusals.len() >= MAX_PER_NODE {
+            refusals.remove(0);
+        }
+        refusals.push(Refusal {
+            machine: machine.clone(),
+            last: now,
+            repeated,
+        });
+    }
+
+    /// Whether the machine is a known duplicate that can be told from the admitted one.
+    pub(crate) fn is_known(&self, node: &str, machine: &Machine, now: Instant) -> bool {
+        self.lock().get(node).is_some_and(|claims| {
+            claims.admitted.as_ref() != Some(machine)
+                && claims.recent(RETENTION, now).any(|one| one == machine)
+        })
+    }
+
+    /// Records that the node has joined with a new key. The machine that has this key is the operator's choice.
+    pub(crate) fn enroll(&self, node: &str) {
+        let claims = Claims {
+            enrolled: true,
+            ..Claims::default()
+        };
+        self.lock().insert(node.to_owned(), claims);
+    }
+
+    /// Whether the node's first session with a new key is still to come.
+    pub(crate) fn is_newly_enrolled(&self, node: &str) -> bool {
+        self.lock().get(node).is_some_and(|claims| claims.enrolled)
+    }
+
+    pub(super) fn conflicts(&self, now: Instant) -> Vec<Conflict> {
+        let conflict = |(node, claims): (&String, &Claims)| {
+            let refused: Vec<_> = claims.recent(REPORT_TIMEOUT, now).cloned().collect();
+            (!refused.is_empty()).then(|| Conflict {
+                node: node.clone(),
+                admitted: claims.admitted.clone(),
+                refused,
+            })
+        };
+        self.lock().iter().filter_map(conflict).collect()
+    }
+
+    pub(super) fn forget(&self, node: &str) {
+        self.lock().remove(node);
+    }
+
+    pub(super) fn clear(&self) {
+        self.lock().clear();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Claims>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Claims {
+    fn recent(&self, within: Duration, now: Instant) -> impl Iterator<Item = &Machine> {
+        let is_recent =
+            move |one: &&Refusal| one.repeated && now.saturating_duration_since(one.last) < within;
+        self.refusals.iter().filter(is_recent).map(|one| &one.machine)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn machine(boot: usize) -> Machine {
+        Machine {
+            boot_id: boot.to_string(),
+            ..Machine::default()
+        }
+    }
+
+    #[test]
+    fn a_duplicate_is_reported_from_its_second_refusal_until_it_stops_dialling() {
+        let (duplicates, now) = (Duplicates::default(), Instant::now());
+        duplicates.admit("s1", machine(0));
+        duplicates.refuse("s1", &machine(1), now);
+        assert_eq!(duplicates.conflicts(now), []);
+        duplicates.refuse("s1", &machine(1), now);
+        assert_eq!(duplicates.conflicts(now)[0].refused, [machine(1)]);
+        assert_eq!(duplicates.conflicts(now + REPORT_TIMEOUT), []);
+        assert!(duplicates.is_known("s1", &machine(1), now + REPORT_TIMEOUT));
+        assert!(!duplicates.is_known("s1", &machine(1), now + RETENTION));
+    }
+
+    #[test]
+    fn an_identical_duplicate_does_not_lock_the_original_out_and_the_record_is_bounded() {
+        let (duplicates, now) = (Duplicates::default(), Instant::now());
+        duplicates.admit("s1", machine(0));
+        for boot in (0..100).rev() {
+            duplicates.refuse("s1", &machine(boot), now);
+            duplicates.refuse("s1", &machine(boot), now);
+        }
+        assert!(!duplicates.is_known("s1", &machine(0), now));
+        assert_eq!(duplicates.conflicts(now)[0].refused.len(), MAX_PER_NODE);
+    }
+}
