@@ -12,7 +12,7 @@ use stor_api::name;
 use stor_cluster::policy::{Policy, Timeouts};
 use stor_controller::restore;
 use stor_controller::server::{self, Running};
-use stor_controller::settings::{Before, Settings, Wanted};
+use stor_controller::settings::{Addresses, Before, Settings, Wanted};
 use stor_pki::JoinToken;
 use stor_raft::Timing;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -81,17 +81,44 @@ enum Commands {
     Run {
         #[command(flatten)]
         place: Place,
-        /// Listen for controllers and satellites here instead
-        #[arg(long, env = "STOR_PEER_LISTEN")]
-        peer_listen: Option<SocketAddr>,
-        /// Listen for the API here instead
-        #[arg(long, env = "STOR_API_LISTEN")]
-        api_listen: Option<SocketAddr>,
+        #[command(flatten)]
+        network: Network,
         #[command(flatten)]
         serving: Serving,
         #[command(flatten)]
         tending: Tending,
     },
+}
+
+#[derive(Debug, Args)]
+struct Network {
+    /// Listen for controllers and satellites here instead
+    #[arg(long, env = "STOR_PEER_LISTEN")]
+    peer_listen: Option<SocketAddr>,
+    /// Listen for the API here instead
+    #[arg(long, env = "STOR_API_LISTEN")]
+    api_listen: Option<SocketAddr>,
+    /// HOST:PORT under which others reach the first from now on, if that is not where it listens
+    #[arg(long, env = "STOR_PEER_ADDRESS")]
+    peer_address: Option<String>,
+    /// HOST:PORT under which others reach the second from now on, if that is not where it listens
+    #[arg(long, env = "STOR_API_ADDRESS")]
+    api_address: Option<String>,
+    /// New peer address of another controller, https://HOST:PORT, when all have moved at once; repeatable
+    #[arg(long)]
+    seed: Vec<String>,
+}
+
+impl From<Network> for Addresses {
+    fn from(network: Network) -> Self {
+        Self {
+            peer_listen: network.peer_listen,
+            api_listen: network.api_listen,
+            peer_address: network.peer_address,
+            api_address: network.api_address,
+            seeds: network.seed,
+        }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -140,8 +167,9 @@ struct Serving {
 impl Commands {
     /// Whether it would take these settings: what only the machine can say is left out.
     fn check(self) -> anyhow::Result<()> {
-        if let Self::Init { who, .. } | Self::Join { who, .. } = self {
-            who.wanted()?.addresses()?;
+        match self {
+            Self::Init { who, .. } | Self::Join { who, .. } => drop(who.wanted()?.addresses()?),
+            Self::Run { network, .. } => Addresses::from(network).check()?,
         }
         timeouts()?;
         slowness().map(drop)
@@ -356,16 +384,13 @@ async fn execute(command: Commands) -> anyhow::Result<()> {
         }
         Commands::Run {
             place,
-            peer_listen,
-            api_listen,
+            network,
             serving,
             tending,
         } => {
-            let mut settings = Settings::load(&place.dir)?;
+            let mut settings = Settings::load(&place.dir)?.at(&network.into())?;
             settings.policy = tending.policy(timeouts);
             settings.api_plain = serving.api_plain;
-            settings.peer_listen = peer_listen.unwrap_or(settings.peer_listen);
-            settings.api_listen = api_listen.unwrap_or(settings.api_listen);
             serve(server::start(&place.dir, &settings, timing).await?).await
         }
     }

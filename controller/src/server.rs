@@ -101,6 +101,7 @@ pub(crate) async fn open(
     let trust = papers.trust.clone();
     let mut options = Options::new(dir, settings.peer_listen, settings.peer(), trust);
     options.timing = timing;
+    options.seeds.clone_from(&settings.seeds);
     Node::open(options).await
 }
 

@@ -1,5 +1,7 @@
 //! Who a controller is: `controller.json` in its directory, written by `init` and `join`, read by `run`.
 
+mod addresses;
+
 use std::fs::{self, Permissions};
 use std::io;
 use std::net::SocketAddr;
@@ -7,11 +9,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use stor_api::name::address::{AddressError, check_host, check_host_and_port};
 use stor_cluster::credentials::Subject;
 use stor_cluster::policy::Policy;
 use stor_raft::PeerInfo;
 use thiserror::Error;
 use uuid::Uuid;
+
+pub use addresses::Addresses;
 
 /// Version of the file this program writes, and the newest it reads.
 const FORMAT: u32 = 1;
@@ -43,6 +48,9 @@ pub struct Settings {
     pub peer_address: String,
     /// `host:port` under which others reach `api_listen`.
     pub api_address: String,
+    /// Peer addresses at which to look for controllers that have moved; given at each start.
+    #[serde(skip)]
+    pub seeds: Vec<String>,
     /// Whether the API takes plain HTTP from other machines, too; given at each start.
     #[serde(skip)]
     pub api_plain: bool,
@@ -157,6 +165,14 @@ pub enum SettingsError {
         /// Flag to give.
         flag: &'static str,
     },
+    /// An address that others can't connect to.
+    #[error("{flag}: {source}; give HOST:PORT")]
+    Address {
+        /// The flag that gave it.
+        flag: &'static str,
+        /// What is wrong.
+        source: AddressError,
+    },
 }
 
 /// What `init` and `join` are told.
@@ -177,8 +193,8 @@ pub struct Wanted {
 impl Wanted {
     /// Under which others reach the controller, for each other and for the API.
     pub fn addresses(&self) -> Result<(String, String), SettingsError> {
-        let peer = address(self.peer_address.as_deref(), self.peer_listen, "--peer-address")?;
-        let api = address(self.api_address.as_deref(), self.api_listen, "--api-address")?;
+        let peer = advertised(self.peer_address.as_deref(), self.peer_listen, "--peer-address")?;
+        let api = advertised(self.api_address.as_deref(), self.api_listen, "--api-address")?;
         Ok((peer, api))
     }
 }
@@ -277,6 +293,7 @@ impl Settings {
             api_listen: wanted.api_listen,
             peer_address,
             api_address,
+            seeds: Vec::new(),
             api_plain: false,
             policy: Policy::default(),
         };
@@ -405,9 +422,18 @@ fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Setti
     move |source| SettingsError::Io { doing, path, source }
 }
 
-fn address(given: Option<&str>, listen: SocketAddr, flag: &'static str) -> Result<String, SettingsError> {
+/// Checks an address that a flag gives. Without a port, it is 443.
+fn address(given: &str, flag: &'static str) -> Result<String, SettingsError> {
+    let address = stor_pki::bare(given);
+    check_host(address)
+        .or_else(|_| check_host_and_port(address))
+        .map_err(|source| SettingsError::Address { flag, source })?;
+    Ok(address.to_owned())
+}
+
+fn advertised(given: Option<&str>, listen: SocketAddr, flag: &'static str) -> Result<String, SettingsError> {
     match given {
-        Some(address) => Ok(stor_pki::bare(address).to_owned()),
+        Some(given) => address(given, flag),
         None if listen.ip().is_unspecified() => Err(SettingsError::NoAddress { listen, flag }),
         None => Ok(listen.to_string()),
     }
@@ -423,7 +449,7 @@ fn random_id() -> u64 {
 mod tests {
     use super::*;
 
-    fn wanted(name: &str) -> Wanted {
+    pub(super) fn wanted(name: &str) -> Wanted {
         Wanted {
             name: name.into(),
             peer_listen: ([127, 0, 0, 1], 3369).into(),

@@ -288,7 +288,8 @@ async fn ask(
     }
 }
 
-/// What a controller that was made or has joined shows. Its certificate is made here, when there is none or it is due.
+/// What a controller that was made or has joined shows. Its certificate is made here, when there is none, it is due, or
+/// the controller has new addresses.
 pub fn open(dir: &Path, subject: &Subject) -> Result<Papers, IdentityError> {
     let path = dir.join(AUTHORITY);
     let mut authority = authority(&path)?.ok_or(IdentityError::Missing { path })?;
@@ -300,8 +301,12 @@ pub fn open(dir: &Path, subject: &Subject) -> Result<Papers, IdentityError> {
         succeed(dir, &next)?;
         authority = next;
     }
+    let is_current =
+        |known: &Credentials| !known.is_due() && subject.hosts.iter().all(|host| known.covers(host));
     let credentials = match known {
-        Ok(Some(known)) if !known.is_due() && known.roots().first() == Some(authority.certificate()) => known,
+        Ok(Some(known)) if is_current(&known) && known.roots().first() == Some(authority.certificate()) => {
+            known
+        }
         // A damaged one is replaced like one that is old: the authority is here.
         Ok(old) => {
             let known = old.map(|old| old.believed().clone());

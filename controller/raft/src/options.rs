@@ -17,6 +17,8 @@ pub struct Options {
     pub peer_listen: SocketAddr,
     /// This node as the others know it.
     pub peer: PeerInfo,
+    /// Peer addresses (`host:port`) at which to look for members that are not at their recorded addresses.
+    pub seeds: Vec<String>,
     /// What it shows the others, and whom it believes.
     pub trust: Trust,
     /// Heartbeats and elections.
@@ -34,6 +36,7 @@ impl Options {
             dir: dir.into(),
             peer_listen,
             peer,
+            seeds: Vec::new(),
             trust,
             timing: Timing::default(),
             snapshot_every: 5_000,

@@ -194,14 +194,23 @@ impl<A: Application> Peer for PeerService<A> {
             id,
             incarnation,
             initialized,
-            process: String::new(),
+            process: self.node.inner.process.clone(),
         }))
     }
 
-    async fn announce(&self, _: Request<proto::Member>) -> Result<Response<proto::AnnounceReply>, Status> {
-        Err(Status::unimplemented(
-            "this controller does not support address changes",
-        ))
+    async fn announce(
+        &self,
+        request: Request<proto::Member>,
+    ) -> Result<Response<proto::AnnounceReply>, Status> {
+        let caller = Caller::require(&request, Role::Controller)?.clone();
+        let peer = wire::take_member(request.into_inner());
+        if caller.name != peer.name {
+            return Err(Status::permission_denied(format!(
+                "{caller} can't announce the addresses of controller {}",
+                peer.name
+            )));
+        }
+        Ok(Response::new(self.node.announced(peer).await))
     }
 
     async fn forward(&self, request: Request<HttpRequest>) -> Result<Response<HttpResponse>, Status> {
@@ -315,7 +324,7 @@ impl<A: Application> Node<A> {
         let serving = Server::builder()
             .http2_keepalive_interval(Some(Duration::from_secs(5)))
             .http2_keepalive_timeout(Some(Duration::from_secs(5)))
-            .add_routes(others.add_service(PeerService::new(self, handler).into_server()))
+            .add_routes(others.add_service(PeerService::new(self.clone(), handler).into_server()))
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         let drained = async {
             stop.cancelled().await;
@@ -324,6 +333,7 @@ impl<A: Application> Node<A> {
         tokio::select! {
             result = serving => result.map_err(ServeError::Server),
             () = drained => Ok(()),
+            () = self.maintain_addresses() => Ok(()),
         }
     }
 }

@@ -156,15 +156,21 @@ impl Failure {
         let mut names: Vec<&str> = silent.iter().map(|peer| peer.name.as_str()).collect();
         names.sort_unstable();
         let names = names.join(", ");
+        let mut addresses: Vec<String> = silent.iter().map(ToString::to_string).collect();
+        addresses.sort_unstable();
         Self::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "no-quorum",
             format!("no quorum: controller {me} cannot reach {names}"),
         )
-        .because("A majority of the controllers must be running and reach each other.")
+        .because(format!(
+            "A majority of the controllers must be running and reach each other. No answer from {}.",
+            addresses.join(", ")
+        ))
         .remedy(format!(
-            "start the controllers that are down ({names}) or repair the network between them; volumes in use go on \
-             meanwhile"
+            "start the controllers that are down ({names}) or repair the network between them; if they have new \
+             addresses, restart them with `stor-controller run --seed NEW-PEER-ADDRESS-OF-ANOTHER` (\"Changing \
+             addresses\" in docs/operations.md); volumes in use go on meanwhile"
         ))
         .outcome(Outcome::NotDone)
     }

@@ -173,7 +173,7 @@ impl Authority {
 }
 
 /// A name that only the cluster gives.
-fn is_ours(host: &str) -> bool {
+pub(crate) fn is_ours(host: &str) -> bool {
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     host.rsplit('.').next() == Some("stor")
 }

@@ -6,11 +6,11 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use thiserror::Error;
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::ca::{Authority, AuthorityError, EARLIER, LIFETIME, pem};
+use crate::ca::{Authority, AuthorityError, EARLIER, LIFETIME, is_ours, pem};
 use crate::identity::Identity;
 use crate::public_key::PublicKey;
 use crate::revocation::Revoked;
@@ -222,6 +222,15 @@ impl Credentials {
     /// Its own certificate.
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
+    }
+
+    /// Whether its certificate names this host, or no certificate can.
+    pub fn covers(&self, host: &str) -> bool {
+        let Some(name) = ServerName::try_from(host).ok().filter(|_| !is_ours(host)) else {
+            return true;
+        };
+        let certificate = EndEntityCert::try_from(&self.certificate);
+        certificate.is_ok_and(|certificate| certificate.verify_is_valid_for_subject_name(&name).is_ok())
     }
 
     /// Whether its certificate is to be renewed by now: a third of its time is over, or none of it has begun.

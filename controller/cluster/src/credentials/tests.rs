@@ -80,3 +80,17 @@ fn one_that_was_killed_between_its_new_certificate_and_the_key_goes_on_with_both
     );
     assert!(!dir.path().join(NEXT).exists());
 }
+
+#[test]
+fn a_new_address_gets_a_new_certificate_and_nothing_else_does() {
+    let (dir, mut subject) = made();
+    subject.hosts.extend(["c1.stor".to_owned(), "no name".to_owned()]);
+    let shown = |subject: &Subject| open(dir.path(), subject).unwrap().trust.credentials();
+    let first = shown(&subject);
+    assert_eq!(shown(&subject).certificate(), first.certificate());
+    for host in ["10.1.0.11", "c1.example"] {
+        assert!(!shown(&subject).covers(host));
+        subject.hosts.push(host.to_owned());
+        assert!(shown(&subject).covers(host));
+    }
+}

@@ -13,7 +13,7 @@ impl<A: Application> Node<A> {
             .members()
             .into_iter()
             .filter(|member| member.voter)
-            .map(|member| member.peer)
+            .map(|member| self.inner.addresses.current(&member.peer))
             .collect();
         let heard = self.inner.contacts.lock();
         if !view.is_self && heard.led.elapsed() < patience {

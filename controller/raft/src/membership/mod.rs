@@ -1,6 +1,7 @@
 //! Who is in the cluster: listing, removing, handing over.
 
 pub(super) mod add_member;
+mod address_change;
 pub(super) mod join;
 pub(super) mod liveness;
 

@@ -1,5 +1,6 @@
 //! openraft's calls to another member.
 
+pub(super) mod address_book;
 pub(super) mod channel;
 pub(super) mod contacts;
 pub(super) mod peer_probe;
@@ -22,6 +23,8 @@ use stor_proto::peer::peer_client::PeerClient;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::PeerInfo;
+use crate::network::address_book::AddressBook;
 use crate::network::channel::{Channels, is_away};
 use crate::network::contacts::Contacts;
 use crate::peer::Seat;
@@ -42,15 +45,17 @@ type Acknowledged = Arc<Mutex<BTreeMap<u64, (Vote, LogId)>>>;
 #[derive(Debug)]
 pub(crate) struct Network {
     from: u64,
+    addresses: AddressBook,
     channels: Channels,
     contacts: Contacts,
     acknowledged: Acknowledged,
 }
 
 impl Network {
-    pub(crate) fn new(from: u64, channels: Channels, contacts: Contacts) -> Self {
+    pub(crate) fn new(from: u64, addresses: AddressBook, channels: Channels, contacts: Contacts) -> Self {
         Self {
             from,
+            addresses,
             channels,
             contacts,
             acknowledged: Acknowledged::default(),
@@ -68,7 +73,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
                 id: target,
                 incarnation: node.incarnation.clone(),
             },
-            address: node.peer.peer_address.clone(),
+            peer: node.peer.clone(),
+            addresses: self.addresses.clone(),
             channels: self.channels.clone(),
             contacts: self.contacts.clone(),
             acknowledged: Arc::clone(&self.acknowledged),
@@ -81,7 +87,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct Member {
     from: u64,
     to: proto::Addressee,
-    address: String,
+    peer: PeerInfo,
+    addresses: AddressBook,
     channels: Channels,
     contacts: Contacts,
     acknowledged: Acknowledged,
@@ -102,7 +109,7 @@ struct LostEntries {
 impl Member {
     fn client(&self) -> Result<PeerClient<Channel>, Unreachable<TypeConfig>> {
         self.channels
-            .client(&self.address)
+            .client(&self.addresses.current(&self.peer).peer_address)
             .map_err(|error| Unreachable::new(&error))
     }
 
@@ -247,7 +254,7 @@ impl RaftNetworkV2<TypeConfig> for Member {
             result = tokio::time::timeout(transfer::SNAPSHOT_DEADLINE, sending) => match result {
                 Ok(Ok(vote)) => Ok(SnapshotResponse::new(vote)),
                 Ok(Err(error)) => {
-                    tracing::warn!(member = %self.address, %error, "sending a snapshot failed");
+                    tracing::warn!(member = %self.addresses.current(&self.peer), %error, "sending a snapshot failed");
                     Err(Unreachable::new(&error).into())
                 }
                 Err(_) => Err(self.timeout(RPCTypes::InstallSnapshot, transfer::SNAPSHOT_DEADLINE).into()),

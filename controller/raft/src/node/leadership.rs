@@ -7,6 +7,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::network::address_book::AddressBook;
 use crate::type_config::TypeConfig;
 use crate::{Application, Node, PeerInfo};
 
@@ -38,10 +39,14 @@ fn view(metrics: &RaftServerMetrics<TypeConfig>) -> Leadership {
 pub(crate) async fn follow(
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     views: watch::Sender<Leadership>,
+    addresses: AddressBook,
     stop: CancellationToken,
 ) {
     loop {
-        let now = view(&metrics.borrow_watched());
+        let latest = metrics.borrow_watched().clone();
+        let members = latest.membership_config.membership().nodes();
+        addresses.follow(members.map(|(_, seat)| &seat.peer));
+        let now = view(&latest);
         views.send_if_modified(|last| {
             let changed = *last != now;
             if changed {

@@ -14,12 +14,14 @@ use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{InitializeError as Refusal, RaftError};
 use sqlx::SqlitePool;
+use stor_host::log_limit::SharedLogLimiter;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::directory::Directory;
 use crate::log::file;
 use crate::network::Network;
+use crate::network::address_book::AddressBook;
 use crate::network::channel::Channels;
 use crate::network::contacts::Contacts;
 use crate::node::leadership_check::Rounds;
@@ -70,12 +72,17 @@ impl<A: Application> Clone for Node<A> {
 pub(crate) struct Inner<A: Application> {
     pub(crate) options: Options,
     pub(crate) raft: Raft<TypeConfig, Machine<A>>,
+    pub(crate) addresses: AddressBook,
     pub(crate) channels: Channels,
     pub(crate) contacts: Contacts,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) stop: CancellationToken,
     /// Made with the log.
     pub(crate) incarnation: String,
+    /// Chosen at each start: it tells this node from a copy of its directory that runs elsewhere.
+    pub(crate) process: String,
+    /// Limits the log lines about such copies.
+    pub(crate) duplicates: SharedLogLimiter,
     pub(crate) shelf: Arc<Shelf>,
     /// One snapshot is received at a time.
     pub(crate) receiving: tokio::sync::Mutex<()>,
@@ -118,7 +125,13 @@ impl<A: Application> Node<A> {
         let store = start_log(&directory.log(), log, &log_state, hold);
         let channels = Channels::new(&options.trust);
         let contacts = Contacts::default();
-        let network = Network::new(options.peer.id, channels.clone(), contacts.clone());
+        let addresses = AddressBook::default();
+        let network = Network::new(
+            options.peer.id,
+            addresses.clone(),
+            channels.clone(),
+            contacts.clone(),
+        );
         let raft = Raft::new(options.peer.id, Arc::new(config), network, store, machine)
             .await
             .map_err(|error| OpenError::Raft {
@@ -127,17 +140,25 @@ impl<A: Application> Node<A> {
             })?;
         let stop = CancellationToken::new();
         let (views, leadership) = watch::channel(Leadership::default());
-        tokio::spawn(leadership::follow(raft.server_metrics(), views, stop.clone()));
+        tokio::spawn(leadership::follow(
+            raft.server_metrics(),
+            views,
+            addresses.clone(),
+            stop.clone(),
+        ));
         let inner = Inner {
             readers: readers(&catalogue),
             readers_for_clients: readers(&catalogue),
             options,
             raft,
+            addresses,
             channels,
             contacts,
             leadership,
             stop,
             incarnation: log_state.incarnation,
+            process: uuid::Uuid::new_v4().to_string(),
+            duplicates: SharedLogLimiter::default(),
             shelf,
             receiving: tokio::sync::Mutex::new(()),
             rounds: Rounds::here(),

@@ -7,6 +7,7 @@
     clippy::panic
 )]
 
+mod addresses;
 mod failover;
 mod forgetful;
 mod hostile;

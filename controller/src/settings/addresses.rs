@@ -1,0 +1,87 @@
+//! The addresses that `run` is given, which override those in `controller.json`.
+
+use std::net::SocketAddr;
+
+use super::{Settings, SettingsError, address};
+
+/// Addresses for one start of a controller. An absent one is that of `init` or `join`.
+#[derive(Clone, Debug, Default)]
+pub struct Addresses {
+    /// See [`Settings::peer_listen`].
+    pub peer_listen: Option<SocketAddr>,
+    /// See [`Settings::api_listen`].
+    pub api_listen: Option<SocketAddr>,
+    /// See [`Settings::peer_address`].
+    pub peer_address: Option<String>,
+    /// See [`Settings::api_address`].
+    pub api_address: Option<String>,
+    /// See [`Settings::seeds`].
+    pub seeds: Vec<String>,
+}
+
+impl Addresses {
+    /// Refuses addresses that no other machine can dial.
+    pub fn check(&self) -> Result<(), SettingsError> {
+        let seeds = self.seeds.iter().map(|seed| (seed, "--seed"));
+        let peer = self.peer_address.iter().map(|one| (one, "--peer-address"));
+        let api = self.api_address.iter().map(|one| (one, "--api-address"));
+        for (given, flag) in peer.chain(api).chain(seeds) {
+            address(given, flag)?;
+        }
+        Ok(())
+    }
+}
+
+impl Settings {
+    /// The settings with these addresses. An advertised address that was the listening address follows it.
+    pub fn at(mut self, given: &Addresses) -> Result<Self, SettingsError> {
+        follow(&mut self.peer_listen, &mut self.peer_address, given.peer_listen);
+        follow(&mut self.api_listen, &mut self.api_address, given.api_listen);
+        if let Some(given) = &given.peer_address {
+            self.peer_address = address(given, "--peer-address")?;
+        }
+        if let Some(given) = &given.api_address {
+            self.api_address = address(given, "--api-address")?;
+        }
+        let seeds = given.seeds.iter().map(|seed| address(seed, "--seed"));
+        self.seeds = seeds.collect::<Result<_, _>>()?;
+        Ok(self)
+    }
+}
+
+fn follow(listen: &mut SocketAddr, advertised: &mut String, given: Option<SocketAddr>) {
+    let Some(given) = given else { return };
+    if *advertised == listen.to_string() && !given.ip().is_unspecified() {
+        *advertised = given.to_string();
+    }
+    *listen = given;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::tests::wanted;
+
+    #[test]
+    fn only_an_address_that_was_the_listening_address_follows_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = Settings::begin(dir.path(), wanted("c1")).unwrap();
+        let at = |peer: &str, address: Option<&str>| {
+            let given = Addresses {
+                peer_listen: Some(peer.parse().unwrap()),
+                api_listen: Some("127.0.0.2:3370".parse().unwrap()),
+                peer_address: address.map(str::to_owned),
+                ..Addresses::default()
+            };
+            let moved = settings.clone().at(&given)?;
+            assert_eq!(moved.api_address, "c1.example:3370");
+            Ok::<_, SettingsError>(moved.peer_address)
+        };
+        assert_eq!(at("127.0.0.2:3369", None).unwrap(), "127.0.0.2:3369");
+        assert_eq!(at("0.0.0.0:3369", None).unwrap(), "127.0.0.1:3369");
+        assert_eq!(at("0.0.0.0:3369", Some("https://c1:9/")).unwrap(), "c1:9");
+        for bad in ["0.0.0.0:3369", "c1:3369:3369", "two words"] {
+            assert!(at("0.0.0.0:3369", Some(bad)).is_err(), "{bad}");
+        }
+    }
+}
