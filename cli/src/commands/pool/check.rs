@@ -26,17 +26,47 @@ pub(super) async fn run(context: &Context, node: Option<String>, remove: bool) -
         .map(|pool| format!("{} on {}", pool.name, pool.node))
         .collect();
     let orphans = context.client.orphans(&filter).await?;
+    let adoptable = adoptable(context, &orphans).await?;
     if !remove || orphans.is_empty() {
         context
             .out
             .list(orphans, "nothing is in the pools that belongs to nothing", table)?;
+        for line in &adoptable {
+            context.out.remark(line);
+        }
         return all_checked(&unchecked);
     }
-    remove_all(context, &filter, &orphans).await?;
+    remove_all(context, &filter, &orphans, &adoptable).await?;
     all_checked(&unchecked)
 }
 
-async fn remove_all(context: &Context, filter: &Filter, orphans: &[Orphan]) -> Result<(), Failure> {
+/// A line for each volume that the catalogue does not know and that `orphans` are of, with the command that adopts it.
+async fn adoptable(context: &Context, orphans: &[Orphan]) -> Result<Vec<String>, Failure> {
+    if orphans.is_empty() {
+        return Ok(Vec::new());
+    }
+    let differences = context.client.differences().await?;
+    let unknown = differences.iter().filter(|check| check.code == "REPLICA_UNKNOWN");
+    let lines = unknown.filter_map(|check| {
+        let id = check.objects.first()?.strip_prefix("volume/")?;
+        // The names of thin volumes have the id without hyphens.
+        let plain = id.replace('-', "");
+        let is_listed = |orphan: &Orphan| orphan.name.contains(id) || orphan.name.contains(&plain);
+        let line = format!(
+            "{}; to use it: storctl volume adopt NAME --id {id}",
+            check.message
+        );
+        orphans.iter().any(is_listed).then_some(line)
+    });
+    Ok(lines.collect())
+}
+
+async fn remove_all(
+    context: &Context,
+    filter: &Filter,
+    orphans: &[Orphan],
+    adoptable: &[String],
+) -> Result<(), Failure> {
     let mut places = BTreeMap::new();
     for orphan in orphans {
         let place = places.entry((&orphan.pool, &orphan.node));
@@ -51,10 +81,9 @@ async fn remove_all(context: &Context, filter: &Filter, orphans: &[Orphan]) -> R
         return Ok(());
     }
     if !context.yes {
-        let question = format!(
-            "{}\nAll of this is removed for good.",
-            table(orphans).render(None)
-        );
+        let mut lines = vec![table(orphans).render(None)];
+        lines.extend_from_slice(adoptable);
+        let question = format!("{}\nAll of this is removed for good.", lines.join("\n"));
         confirm(&question, "storctl pool check --remove")?;
     }
     for ((pool, node), removal) in &places {

@@ -7,6 +7,11 @@
 //!
 //! A replica that is about to join stores that it is a member before the catalogue is asked to add it. If it dies then, the others
 //! go on without it, under the same config. So of those with one config, the smallest set decides: what they all agree on.
+//!
+//! A member of that set may still be an old copy of its disk. It counts as in sync only if it is not behind the newest
+//! member in epoch or milestone. A member that was only about to catch up is then copied in vain, which loses nothing.
+
+mod explain;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +22,7 @@ use stor_proto::satellite::{ReplicaState, Stored};
 use stor_replication::ids::{ConfigSeq, Epoch, Lineage, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::MAX_REPLICAS;
 
+use self::explain::{risks, steps};
 use super::stale_catalogue::{Findings, Found};
 
 /// What an adoption would do.
@@ -74,6 +80,12 @@ impl Told<'_> {
     fn lineage(&self) -> Lineage {
         self.lineage
     }
+
+    /// Whether it may lack writes that `newest` has. Every member promises an epoch before anything is written in it.
+    fn is_behind(&self, newest: &Self) -> bool {
+        let milestones = (self.found.report.found_milestone).zip(newest.found.report.found_milestone);
+        self.found.view().epoch < newest.view().epoch || milestones.is_some_and(|(own, other)| own < other)
+    }
 }
 
 /// Plans to adopt the volume `id` under `name`; `row` is what the catalogue has of it.
@@ -115,7 +127,8 @@ pub fn adoption(
         })
         .map(|found| (found.replica, found.node))
         .collect();
-    let replicas = members(&told, best, &set, row, &gone);
+    let current = current(&told, best, &set);
+    let replicas = members(&told, best, (&set, &current), row, &gone);
     if replicas.len() > MAX_REPLICAS {
         return Err(Cannot::TooMany(replicas.len()));
     }
@@ -123,7 +136,7 @@ pub fn adoption(
         volume: id,
         name: name.to_owned(),
         expect: row.map(|row| row.row.revision),
-        size: size(&told, &set, row),
+        size: size(&told, &current, row),
         lineage: best.lineage(),
         view,
         min_in_sync: row.map_or(if replicas.len() < 3 { 1 } else { 2 }, |row| row.row.min_in_sync),
@@ -151,6 +164,20 @@ fn deciding<'a, 'b>(told: &'b [Told<'a>]) -> Option<&'b Told<'a>> {
             told.found.replica,
         )
     })
+}
+
+/// The members of `set` that were found and have every acknowledged write.
+fn current(told: &[Told<'_>], best: &Told<'_>, set: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
+    let members = || {
+        told.iter().filter(|one| {
+            set.contains(&one.found.replica) && one.is_member() && one.lineage() == best.lineage()
+        })
+    };
+    let newest = members().max_by_key(|one| (one.view().epoch, one.found.report.found_milestone));
+    members()
+        .filter(|one| !one.is_behind(newest.unwrap_or(best)))
+        .map(|one| one.found.replica)
+        .collect()
 }
 
 fn check_numbers(told: &[Told<'_>]) -> Result<(), Cannot> {
@@ -189,13 +216,13 @@ fn above_all(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> Vie
 fn members(
     told: &[Told<'_>],
     best: &Told<'_>,
-    set: &BTreeSet<ReplicaId>,
+    (set, current): (&BTreeSet<ReplicaId>, &BTreeSet<ReplicaId>),
     row: Option<&Volume>,
     gone: &BTreeSet<(ReplicaId, &str)>,
 ) -> Vec<AdoptedReplica> {
     let mut replicas: BTreeMap<ReplicaId, AdoptedReplica> = BTreeMap::new();
     for one in told {
-        let right = set.contains(&one.found.replica) && one.is_member() && one.lineage() == best.lineage();
+        let right = current.contains(&one.found.replica);
         let replica = AdoptedReplica {
             replica: one.found.replica,
             node: one.found.node.to_owned(),
@@ -225,10 +252,10 @@ fn members(
 }
 
 /// What every member can hold, never less than the row says.
-fn size(told: &[Told<'_>], set: &BTreeSet<ReplicaId>, row: Option<&Volume>) -> u64 {
+fn size(told: &[Told<'_>], current: &BTreeSet<ReplicaId>, row: Option<&Volume>) -> u64 {
     let held = told
         .iter()
-        .filter(|told| set.contains(&told.found.replica) && told.is_member())
+        .filter(|told| current.contains(&told.found.replica))
         .map(|told| told.stored.size_bytes)
         .min()
         .unwrap_or(0);
@@ -264,120 +291,4 @@ fn owner(id: VolumeId, row: Option<&Volume>, findings: &Findings<'_>) -> Option<
         },
         transport,
     })
-}
-
-fn numbers(ids: &[u32]) -> String {
-    let ids: Vec<String> = ids.iter().map(u32::to_string).collect();
-    ids.join(", ")
-}
-
-fn steps(told: &[Told<'_>], best: &Told<'_>, adoption: &Adoption, row: Option<&Volume>) -> Vec<String> {
-    let mut steps = Vec::new();
-    match row {
-        Some(row) => steps.push(format!(
-            "replace the row of volume {}, which is at view {}",
-            row.name, row.row.view
-        )),
-        None => steps.push(format!(
-            "give volume {} the name {}",
-            adoption.volume, adoption.name
-        )),
-    }
-    for one in told {
-        let set = match one.stored.in_sync.as_slice() {
-            [] => "is in no in-sync set".to_owned(),
-            ids => format!("in-sync set {}", numbers(ids)),
-        };
-        let fence = match one.stored.fence_epoch {
-            fence if fence > one.found.report.stored_epoch => format!(", promised epoch {fence}"),
-            _ => String::new(),
-        };
-        steps.push(format!(
-            "go by replica {} on {} in pool {}: view {}{fence}, {set}{}",
-            one.found.replica,
-            one.found.node,
-            one.stored.pool,
-            one.view(),
-            if std::ptr::eq(one, best) {
-                "; this one decides"
-            } else {
-                ""
-            }
-        ));
-    }
-    if let Some(row) = row {
-        for (id, member) in &row.row.replicas {
-            if !adoption.replicas.iter().any(|replica| replica.replica == *id) {
-                steps.push(format!(
-                    "drop replica {id} on {}, whose files are gone",
-                    member.node
-                ));
-            }
-        }
-    }
-    let of = |member: bool| -> Vec<&str> {
-        let chosen = adoption
-            .replicas
-            .iter()
-            .filter(|replica| replica.joined.is_some() == member);
-        chosen.map(|replica| replica.node.as_str()).collect()
-    };
-    steps.push(format!(
-        "make the row view {}, in sync: {}",
-        adoption.view,
-        of(true).join(", ")
-    ));
-    let stale = of(false);
-    if !stale.is_empty() {
-        steps.push(format!("copy everything anew to {}", stale.join(", ")));
-    }
-    steps.push(match &adoption.owner {
-        Some(owner) => format!("leave it attached on {} with a new engine", owner.node),
-        None => "leave it detached".to_owned(),
-    });
-    steps
-}
-
-fn risks(
-    told: &[Told<'_>],
-    best: &Told<'_>,
-    set: &BTreeSet<ReplicaId>,
-    row: Option<&Volume>,
-    findings: &Findings<'_>,
-) -> Vec<String> {
-    let mut risks: Vec<String> = findings.unheard.clone();
-    for (id, member) in row.into_iter().flat_map(|row| &row.row.replicas) {
-        let reports = findings.replicas(best_volume(best));
-        let report = reports.iter().find(|f| f.replica == *id && f.node == member.node);
-        match report.map(|found| found.report.state()) {
-            Some(
-                ReplicaState::Ready | ReplicaState::Found | ReplicaState::Missing | ReplicaState::Deleted,
-            ) => {}
-            Some(ReplicaState::Failed | ReplicaState::Unspecified) => {
-                risks.push(format!("the replica on node {} can't be read", member.node));
-            }
-            None => risks.push(format!("node {} has not reported its replica", member.node)),
-        }
-    }
-    for id in set {
-        if !told.iter().any(|told| told.found.replica == *id) {
-            risks.push(format!("replica {id} of the in-sync set was not found"));
-        }
-    }
-    let conflicting = told.iter().filter(|told| told.is_member()).any(|told| {
-        let (one, other) = (told.view(), best.view());
-        let is_later = one.config > other.config || one.epoch > other.epoch;
-        (is_later && one.config != other.config) || told.lineage() != best.lineage()
-    });
-    if conflicting {
-        risks.push(
-            "two replicas speak of different histories of the data; the others' is given up".to_owned(),
-        );
-    }
-    risks
-}
-
-fn best_volume(best: &Told<'_>) -> VolumeId {
-    // Reports without a valid id were dropped when they came.
-    VolumeId(best.found.report.volume_id.parse().unwrap_or_default())
 }

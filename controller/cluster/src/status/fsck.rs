@@ -34,6 +34,7 @@ pub fn differences(
         found.extend(copies(snapshot, seen));
     }
     found.extend(orphans(seen));
+    found.extend(super::unknown_volumes::checks(volumes, seen, false));
     found.sort_by_cached_key(place);
     found
 }

@@ -13,6 +13,7 @@ mod summary;
 #[cfg(test)]
 mod tests;
 mod tombstone;
+mod unknown_volumes;
 mod volume;
 
 pub use fsck::{differences, place};

@@ -1,11 +1,10 @@
 //! What is said about a catalogue that was restored, or is older than the data.
 
-use std::collections::BTreeSet;
-
 use stor_api::objects::{Check, Severity};
 use stor_catalogue::row::VolumePhase;
 
 use super::health::{Facts, check};
+use super::unknown_volumes;
 use crate::recovery::{self, Findings, Standing};
 
 /// Volumes named one by one; the rest of a long list is counted.
@@ -61,20 +60,8 @@ pub(super) fn checks(facts: &Facts<'_>) -> Vec<Check> {
             ));
         }
     }
-    let known: BTreeSet<_> = facts.rows.iter().map(|row| row.row.volume).collect();
-    for (volume, found) in findings.unknown(&known).into_iter().take(NAMED) {
-        let nodes: Vec<&str> = found.iter().map(|found| found.node).collect();
-        checks.push(check(
-            "REPLICA_UNKNOWN",
-            Severity::Warning,
-            format!(
-                "replicas of a volume that the catalogue does not know are on {}; they are kept",
-                nodes.join(", ")
-            ),
-            format!("volume/{volume}"),
-            &format!("give it a name: storctl volume adopt NAME --id {volume}"),
-        ));
-    }
+    let unknown = unknown_volumes::checks(facts.rows, facts.seen, restored.is_some());
+    checks.extend(unknown.into_iter().take(NAMED));
     if let Some(history) = restored {
         let waits = if findings.unheard.is_empty() {
             String::new()

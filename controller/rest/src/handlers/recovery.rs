@@ -153,7 +153,11 @@ fn impossible(name: &str, row: Option<&row::Volume>, cannot: &Cannot) -> Failure
         (Cannot::NoMember, Some(_)) => format!(
             "bring the nodes and pools with its replicas back; if it was deleted after the backup: storctl volume delete {name}"
         ),
-        (Cannot::NoMember, None) => "bring the nodes and pools with its replicas back".to_owned(),
+        (Cannot::NoMember, None) => {
+            "register the nodes and create the pools that hold its replicas, and upgrade \
+             older satellites; storctl pool check lists the volumes that were found"
+                .to_owned()
+        }
         (Cannot::Twice { .. }, _) => {
             "one of them was copied behind the cluster's back: take that one's directory out of its pool"
                 .to_owned()
@@ -192,7 +196,7 @@ async fn carry_out(ctx: &Context, name: &str, adopting: Adopting, force: bool, d
             format!("not everything was heard that may know more of volume {name}"),
         )
         .because(why)
-        .remedy("bring it back first; with --force, what only it has is lost"));
+        .remedy("bring it back first, with its pools; with --force, what only it has is lost"));
     }
     ctx.propose(Action::AdoptVolume(adoption)).await??;
     let mut look = ctx.look().await?;

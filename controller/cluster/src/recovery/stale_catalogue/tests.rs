@@ -339,3 +339,44 @@ fn world_without_members() -> World {
         Some(Vec::new()),
     ])
 }
+
+/// An old copy of a disk has the in-sync set that the volume still has.
+#[test]
+fn an_old_copy_of_a_member_is_not_in_sync() {
+    let found = |number, epoch, fence, milestone, size| {
+        let mut report = replica(number, view(epoch, 0), fence, &[0, 1]);
+        report.state = ReplicaState::Found.into();
+        report.found_milestone = Some(milestone);
+        report.stored.as_mut().unwrap().size_bytes = size;
+        Some(vec![report])
+    };
+    let adopt = |first, second| {
+        let adoption = world([first, second, Some(Vec::new())])
+            .adopt(None)
+            .unwrap()
+            .adoption;
+        let in_sync = adoption.replicas.iter().map(|replica| replica.joined.is_some());
+        (in_sync.collect::<Vec<_>>(), adoption.size)
+    };
+    let of_an_older_epoch = adopt(found(0, 2, 2, 4, 4096), found(1, 3, 3, 4, 8192));
+    assert_eq!(of_an_older_epoch, (vec![false, true], 8192));
+    let of_the_same_epoch = adopt(found(0, 3, 3, 9, 8192), found(1, 3, 3, 4, 8192));
+    assert_eq!(of_the_same_epoch, (vec![true, false], 8192));
+    let promised = adopt(found(0, 2, 3, 4, 8192), found(1, 3, 3, 4, 8192));
+    assert_eq!(promised, (vec![true, true], 8192));
+}
+
+#[test]
+fn an_unknown_replica_that_cannot_be_read_may_be_the_newest() {
+    let unreadable = ReplicaStatus {
+        state: ReplicaState::Failed.into(),
+        stored: None,
+        ..replica(1, view(0, 0), 0, &[])
+    };
+    let alone = replica(0, view(1, 0), 1, &[0]);
+    let world = world([Some(vec![alone]), Some(vec![unreadable]), Some(Vec::new())]);
+    assert_eq!(
+        world.adopt(None).unwrap().risks,
+        ["replica 1 on node s2 can't be read"]
+    );
+}
