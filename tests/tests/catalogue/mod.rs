@@ -8,6 +8,10 @@
     clippy::print_stdout
 )]
 
+mod addresses;
+mod clones;
+pub(crate) mod commands;
+pub(crate) mod disks_only;
 mod linear;
 mod register;
 mod restored;

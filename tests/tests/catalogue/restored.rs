@@ -18,6 +18,8 @@ use stor_tests::volume::{SIZE, Volume, wish};
 use stor_tests::wait;
 use stor_tests::writer::{OnLoss, Writer};
 
+use super::commands::{storctl, wait_check};
+
 /// Blocks written to each volume, each time.
 const SLOTS: usize = 256;
 
@@ -56,15 +58,6 @@ fn peer(cluster: &Cluster, controller: &str) -> anyhow::Result<String> {
         .and_then(serde_json::Value::as_u64)
         .context("no port")?;
     Ok(format!("127.0.0.1:{port}"))
-}
-
-fn storctl(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
-    let (status, said, complaint) = cluster.storctl(args)?;
-    ensure!(
-        status == 0,
-        "storctl {args:?} ended with {status}: {said}{complaint}"
-    );
-    Ok(said)
 }
 
 /// Makes a cluster of the first controller out of the backup, in the place it had; the others join it anew.
@@ -117,24 +110,6 @@ fn restore(cluster: &Cluster, backup: &Path) -> anyhow::Result<()> {
         cluster.start_again(&[name])?;
     }
     Ok(())
-}
-
-fn wait_check(cluster: &Cluster, code: &str, object: &str) -> anyhow::Result<()> {
-    wait::that(wait::LONG, &format!("{code} of {object} is reported"), || {
-        Ok(match cluster.status()? {
-            None => Err("no controller answers".to_owned()),
-            Some(status) => {
-                let named = |check: &stor_api::objects::Check| {
-                    check.code == code && check.objects.iter().any(|one| one == object)
-                };
-                if status.checks.iter().any(named) {
-                    Ok(())
-                } else {
-                    Err(format!("{:?}", status.checks))
-                }
-            }
-        })
-    })
 }
 
 /// It is locked, and what could do harm is refused with its name.
