@@ -238,6 +238,8 @@ mod tests {
             "pool describe sp01",
             "pool set sp01 --node s1 --tag sata",
             "pool delete sp01 --node s1 --yes",
+            "pool replace sp01 --node s1",
+            "pool replace sp01 --node s1 --device /dev/sdb --wipe --force --dry-run",
             "class create fast --replicas 3 --pool sp01 --tag nvme --transport fuse",
             "class list",
             "class describe fast",

@@ -12,8 +12,11 @@ impl Features {
     /// The satellite reports the state of its engines' replica connections and of its state directory.
     pub const FAULT_REPORTS: Self = Self(1);
 
+    /// The satellite abandons a pool's previous storage when `Pool.replaces` is set.
+    pub const POOL_REPLACEMENT: Self = Self(1 << 8);
+
     /// Every feature of this version.
-    pub const SUPPORTED: Self = Self(Self::FAULT_REPORTS.0);
+    pub const SUPPORTED: Self = Self(Self::FAULT_REPORTS.0 | Self::POOL_REPLACEMENT.0);
 
     /// The features that this version shares with a peer that announced `bits`.
     pub fn shared_with(bits: u64) -> Self {

@@ -70,7 +70,7 @@ impl About {
         let snapshot = |id: &SnapshotId, rest: String| Some(Self::Snapshot(*id, rest));
         let on = |node: &str| format!(" on {node}");
         match action {
-            Action::CreatePool(wish) => named(&wish.name, on(&wish.node)),
+            Action::CreatePool(wish) | Action::ReplacePool { wish, .. } => named(&wish.name, on(&wish.node)),
             Action::ChangePool { name, node, .. } | Action::DeletePool { name, node, .. } => {
                 named(name, on(node))
             }

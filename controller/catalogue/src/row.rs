@@ -87,6 +87,8 @@ pub struct PoolOn {
     pub adopt: bool,
     /// Its node has reported it usable once: it is not made again.
     pub ready: bool,
+    /// Its storage was replaced at least once.
+    pub replaced: bool,
     /// Index of the last entry that changed it.
     pub revision: u64,
 }

@@ -140,20 +140,28 @@ statements! {
         ORDER BY name LIMIT 1";
 
     POOLS = "SELECT p.name, p.node, p.kind, p.dir, p.devices, p.adopt, p.tags, p.overprovision_milli, p.ready, p.revision, \
-        COALESCE(SUM(MAX(v.size, COALESCE(v.grow_to, 0))), 0) AS promised, COUNT(v.id) AS replicas FROM pools p \
+        COALESCE(SUM(MAX(v.size, COALESCE(v.grow_to, 0))) FILTER (WHERE r.lost = 0), 0) AS promised, COUNT(v.id) AS replicas FROM pools p \
         LEFT JOIN replicas r ON r.node = p.node AND r.pool = p.name LEFT JOIN volumes v ON v.id = r.volume \
         GROUP BY p.name, p.node ORDER BY p.name, p.node";
     POOL = "SELECT p.name, p.node, p.kind, p.dir, p.devices, p.adopt, p.tags, p.overprovision_milli, p.ready, p.revision, \
-        COALESCE(SUM(MAX(v.size, COALESCE(v.grow_to, 0))), 0) AS promised, COUNT(v.id) AS replicas FROM pools p \
+        COALESCE(SUM(MAX(v.size, COALESCE(v.grow_to, 0))) FILTER (WHERE r.lost = 0), 0) AS promised, COUNT(v.id) AS replicas FROM pools p \
         LEFT JOIN replicas r ON r.node = p.node AND r.pool = p.name LEFT JOIN volumes v ON v.id = r.volume \
         WHERE p.name = ? AND p.node = ? GROUP BY p.name, p.node";
-    POOLS_ON = "SELECT name, kind, dir, devices, adopt, ready, revision FROM pools WHERE node = ? ORDER BY name";
+    POOLS_ON = "SELECT name, kind, dir, devices, adopt, ready, replaced, revision FROM pools WHERE node = ? ORDER BY name";
     POOL_AT = "SELECT name FROM pools WHERE node = ? AND dir = ?";
     POOLS_UNREADY = "SELECT name, node, revision FROM pools WHERE ready = 0 ORDER BY node, name";
     INSERT_POOL = "INSERT INTO pools (name, node, kind, dir, devices, adopt, wipe, tags, overprovision_milli, ready, \
         revision) VALUES (?, ?, ?, ?, ?, ?, 0, ?, ?, 0, ?)";
     POOL_READY = "UPDATE pools SET ready = 1 WHERE name = ? AND node = ?";
     UPDATE_POOL = "UPDATE pools SET tags = ?, overprovision_milli = ?, revision = ? WHERE name = ? AND node = ?";
+    POOL_CONDITIONS = "SELECT name, node, ready, failed_since FROM pools ORDER BY node, name";
+    POOL_FAILED_SINCE = "SELECT failed_since FROM pools WHERE name = ? AND node = ?";
+    SET_POOL_FAILED_SINCE = "UPDATE pools SET failed_since = ? WHERE name = ? AND node = ?";
+    REPLACE_POOL = "UPDATE pools SET kind = ?, dir = ?, devices = ?, adopt = ?, revision = ?, ready = 0, \
+        replaced = 1, failed_since = NULL WHERE name = ? AND node = ?";
+    MARK_REPLICAS_LOST = "UPDATE replicas SET lost = 1 WHERE pool = ? AND node = ? AND phase <> 'deleting'";
+    LOST_REPLICAS = "SELECT volume, replica, node FROM replicas WHERE lost = 1";
+    REPLICA_IS_LOST = "SELECT EXISTS (SELECT 1 FROM replicas WHERE volume = ? AND replica = ? AND lost = 1)";
     DELETE_POOL = "DELETE FROM pools WHERE name = ? AND node = ?";
     DELETE_NODE_POOLS = "DELETE FROM pools WHERE node = ?";
 

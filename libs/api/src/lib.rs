@@ -7,6 +7,7 @@
 pub mod backup;
 #[cfg(feature = "client")]
 pub mod client;
+pub mod maintenance;
 pub use stor_name as name;
 pub mod objects;
 pub mod problem;

@@ -1,6 +1,6 @@
 //! What the node should hold, as the controllers said last.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use stor_attach_token::{Keyring, PublicKey, TrustedKey};
@@ -34,6 +34,8 @@ pub struct Desired {
     pub pools: BTreeMap<String, PoolSpec>,
     /// Which wish each of them is, for whoever is told what was found.
     pub pool_revisions: BTreeMap<String, u64>,
+    /// Pools whose previous storage is to be abandoned.
+    pub replaced_pools: BTreeSet<String>,
     /// Replicas to serve, make or delete.
     pub replicas: BTreeMap<(VolumeId, ReplicaId), WantedReplica>,
     /// Copies for snapshots to keep or delete.
@@ -151,6 +153,9 @@ impl TryFrom<proto::Desired> for Desired {
             ..Self::default()
         };
         for pool in from.pools {
+            desired
+                .replaced_pools
+                .extend(pool.replaces.then(|| pool.name.clone()));
             desired.pool_revisions.insert(pool.name.clone(), pool.revision);
             desired.pools.insert(pool.name.clone(), wanted_pool(pool)?);
         }

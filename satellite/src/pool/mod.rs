@@ -5,6 +5,7 @@
 //! disk holds up its own pool only.
 
 pub mod backing;
+pub mod checks;
 pub mod disk;
 pub(crate) mod extents;
 pub mod file;
@@ -146,6 +147,22 @@ pub enum PoolError {
         /// What the system said.
         source: io::Error,
     },
+}
+
+impl PoolError {
+    /// Whether a pool with this obstacle has lost its storage. The other obstacles only stop new replicas.
+    pub fn is_storage_failure(&self) -> bool {
+        !matches!(
+            self,
+            Self::Full { .. }
+                | Self::Thin(
+                    ThinError::Full { .. }
+                        | ThinError::MetadataFull { .. }
+                        | ThinError::OthersMissing { .. }
+                        | ThinError::Command(_)
+                )
+        )
+    }
 }
 
 /// What the catalogue says of a pool.

@@ -16,6 +16,7 @@ mod authority;
 mod backup;
 mod certificates;
 mod controllers;
+mod dead_disk;
 mod deletion;
 mod engine;
 mod floods;

@@ -10,14 +10,14 @@ use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
 use stor_tests::{process, wait};
 
-fn ask(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
+pub(super) fn ask(cluster: &Cluster, args: &[&str]) -> anyhow::Result<String> {
     let (status, said, complained) = cluster.storctl(args)?;
     ensure!(status == 0, "storctl {args:?}: {status}: {said}{complained}");
     Ok(said)
 }
 
 /// A volume on s1 and s2 that may be on s3, too.
-fn on_two(cluster: &Cluster) -> anyhow::Result<Volume<'_>> {
+pub(super) fn on_two(cluster: &Cluster) -> anyhow::Result<Volume<'_>> {
     let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
     ask(
         cluster,
@@ -27,7 +27,7 @@ fn on_two(cluster: &Cluster) -> anyhow::Result<Volume<'_>> {
 }
 
 /// Waits until the volume's replicas are on these nodes and in sync.
-fn is_on(volume: &Volume<'_>, nodes: &[&str]) -> anyhow::Result<()> {
+pub(super) fn is_on(volume: &Volume<'_>, nodes: &[&str]) -> anyhow::Result<()> {
     wait::that(wait::LONG, &format!("replicas on {nodes:?}"), || {
         let shown = volume.shown().map_err(|error| error.to_string());
         Ok(shown.and_then(|shown| {

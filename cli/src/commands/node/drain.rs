@@ -1,7 +1,7 @@
 //! `storctl node drain`, `lost`: until nothing is left on the node.
 
 use stor_api::client::{Filter, Wish};
-use stor_api::objects::{Replica, Snapshot};
+use stor_api::objects::{PoolState, Replica, Snapshot, SnapshotCopy, SnapshotCopyState};
 
 use crate::context::Context;
 use crate::error::{Exit, Failure};
@@ -71,7 +71,7 @@ async fn wait_empty(context: &Context, name: &str, wish: &Wish<'_>) -> Result<()
         // The copies of snapshots follow their replicas; those of a node that is gone can't be removed there.
         let copies = match wish {
             Wish::LoseNode { .. } => Vec::new(),
-            _ => context.client.snapshots(&filter).await?,
+            _ => snapshots_to_wait_for(context, name, &filter).await?,
         };
         if copies.is_empty() {
             return Ok(Look::Done(()));
@@ -88,6 +88,29 @@ async fn wait_empty(context: &Context, name: &str, wish: &Wish<'_>) -> Result<()
         }
         done => done,
     }
+}
+
+/// The snapshots with a copy on the node, except for copies that only wait to be deleted from a failed pool.
+async fn snapshots_to_wait_for(
+    context: &Context,
+    node: &str,
+    filter: &Filter,
+) -> Result<Vec<Snapshot>, Failure> {
+    let mut snapshots = context.client.snapshots(filter).await?;
+    if snapshots.is_empty() {
+        return Ok(snapshots);
+    }
+    let mut failed = context.client.pools().await?;
+    failed.retain(|pool| pool.node == node && pool.state == PoolState::Failed);
+    let is_abandoned = |copy: &SnapshotCopy| {
+        copy.state == SnapshotCopyState::Deleting && failed.iter().any(|pool| pool.name == copy.pool)
+    };
+    snapshots.retain(|one| {
+        one.copies
+            .iter()
+            .any(|copy| copy.node == node && !is_abandoned(copy))
+    });
+    Ok(snapshots)
 }
 
 fn copies_left(left: &[Snapshot]) -> String {

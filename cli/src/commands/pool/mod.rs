@@ -2,6 +2,7 @@
 
 mod check;
 mod discover;
+mod replace;
 mod wipe;
 
 use clap::{Args, Subcommand};
@@ -75,6 +76,8 @@ pub(crate) enum PoolVerb {
         #[arg(long)]
         remove: bool,
     },
+    /// Give a pool a new disk after its own has died, and rebuild its replicas
+    Replace(replace::ReplaceArgs),
     /// Take an empty pool away from a node
     Delete {
         /// Its name
@@ -183,6 +186,7 @@ pub(crate) async fn run(context: &Context, verb: PoolVerb) -> Result<(), Failure
             set(context, &name, &node, &PoolChange { tags, overprovision }).await
         }
         PoolVerb::Check { node, remove } => check::run(context, node, remove).await,
+        PoolVerb::Replace(args) => replace::run(context, args).await,
         PoolVerb::Delete { name, node, force } => delete(context, &name, &node, force).await,
     }
 }
@@ -193,7 +197,7 @@ async fn create(context: &Context, spec: &PoolSpec) -> Result<(), Failure> {
     }
     let mut spec = spec.clone();
     if spec.wipe && !context.yes {
-        spec.shown = wipe::agreed(context, &spec).await?;
+        spec.shown = wipe::agreed(context, &spec, "create").await?;
         spec.wipe = !spec.shown.is_empty();
     }
     let pool = make(context, &spec).await?;

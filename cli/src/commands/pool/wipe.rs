@@ -10,7 +10,7 @@ use crate::output::confirm;
 
 /// Shows what would be lost, asks, and returns the disks that may be overwritten, as they were shown. Disks with nothing on them
 /// need no consent, and get none: what their node knows may be some seconds old, and it refuses what it finds since.
-pub(super) async fn agreed(context: &Context, spec: &PoolSpec) -> Result<Vec<String>, Failure> {
+pub(super) async fn agreed(context: &Context, spec: &PoolSpec, verb: &str) -> Result<Vec<String>, Failure> {
     let filter = Filter {
         node: Some(spec.node.clone()),
         volume: None,
@@ -25,7 +25,7 @@ pub(super) async fn agreed(context: &Context, spec: &PoolSpec) -> Result<Vec<Str
             spec.node,
             lost.join("\n  ")
         );
-        confirm(&question, &again(spec))?;
+        confirm(&question, &again(spec, verb))?;
     }
     Ok(shown.into_iter().map(|disk| disk.version).collect())
 }
@@ -38,8 +38,8 @@ fn line(disk: &Disk) -> String {
 }
 
 /// The command that was given, without consent.
-fn again(spec: &PoolSpec) -> String {
-    let mut words = vec![format!("storctl pool create {} --node {}", spec.name, spec.node)];
+fn again(spec: &PoolSpec, verb: &str) -> String {
+    let mut words = vec![format!("storctl pool {verb} {} --node {}", spec.name, spec.node)];
     words.extend(spec.devices.iter().map(|path| format!("--device {path}")));
     if !spec.lvm_thin.is_empty() {
         words.push(format!("--lvm-thin {}", spec.lvm_thin));

@@ -11,6 +11,7 @@ mod enrollment;
 mod multi_attach;
 mod node;
 mod pool;
+mod pool_failure;
 mod recovery;
 mod replica;
 mod revocation;
@@ -209,6 +210,8 @@ impl Apply<'_> {
                 force,
                 refused,
             } => Box::pin(self.delete_pool(name, node, *expect, *force, refused.as_deref())),
+            Action::PoolFailure { name, node, failed } => Box::pin(self.pool_failure(name, node, *failed)),
+            Action::ReplacePool { wish, expect, force } => Box::pin(self.replace_pool(wish, *expect, *force)),
             Action::CreateClass(wish) => Box::pin(self.create_class(wish)),
             Action::DeleteClass { name, expect } => Box::pin(self.delete_class(name, *expect)),
             Action::CreateVolume(new) => Box::pin(self.create_volume(new)),
@@ -381,6 +384,18 @@ impl Apply<'_> {
                 .await?;
         }
         Ok(Outcome::Changed)
+    }
+
+    /// Refuses a command that not every controller supports yet.
+    fn need_level(&self, level: u32, object: &Object) -> Done<()> {
+        if self.level >= level {
+            return Ok(());
+        }
+        Err(Refused::State {
+            object: object.clone(),
+            state: "cannot be changed in this way until every controller is upgraded".into(),
+        }
+        .into())
     }
 
     async fn event(&mut self, weight: Weight, kind: &str, object: &Object, message: &str) -> Done<()> {

@@ -17,7 +17,7 @@ pub(super) fn pool_object(name: &str, node: &str) -> Object {
 }
 
 impl Apply<'_> {
-    async fn need_pool(&mut self, name: &str, node: &str) -> Done<Pool> {
+    pub(super) async fn need_pool(&mut self, name: &str, node: &str) -> Done<Pool> {
         let found = load::pool(self.conn, name, node).await?;
         Ok(found.ok_or_else(|| Refused::NoSuch {
             object: pool_object(name, node),
@@ -41,24 +41,7 @@ impl Apply<'_> {
                 Some(difference) => Err(Refused::Exists { object, difference }.into()),
             };
         }
-        let other: Option<String> = sqlx::query_scalar(sql::POOL_AT)
-            .bind(&wish.node)
-            .bind(&wish.dir)
-            .fetch_optional(&mut *self.conn)
-            .await?;
-        if let Some(other) = other {
-            let object = Object::new(Kind::Pool, format!("{other} on {}", wish.node));
-            return Err(Refused::Exists {
-                object,
-                difference: match wish.kind {
-                    PoolKind::File => format!("it has the directory {}", wish.dir),
-                    PoolKind::LvmThin => format!("it has the thin pool {}", wish.dir),
-                },
-            }
-            .into());
-        }
-        self.devices_are_free(wish).await?;
-        self.not_nested(wish).await?;
+        self.storage_is_free(wish).await?;
         if self.dry {
             return Ok(Outcome::Created);
         }
@@ -79,6 +62,28 @@ impl Apply<'_> {
         Ok(Outcome::Created)
     }
 
+    /// Refuses storage that another pool of the node uses.
+    pub(super) async fn storage_is_free(&mut self, wish: &PoolWish) -> Done<()> {
+        let other: Option<String> = sqlx::query_scalar(sql::POOL_AT)
+            .bind(&wish.node)
+            .bind(&wish.dir)
+            .fetch_optional(&mut *self.conn)
+            .await?;
+        if let Some(other) = other.filter(|other| *other != wish.name) {
+            let object = Object::new(Kind::Pool, format!("{other} on {}", wish.node));
+            return Err(Refused::Exists {
+                object,
+                difference: match wish.kind {
+                    PoolKind::File => format!("it has the directory {}", wish.dir),
+                    PoolKind::LvmThin => format!("it has the thin pool {}", wish.dir),
+                },
+            }
+            .into());
+        }
+        self.devices_are_free(wish).await?;
+        self.not_nested(wish).await
+    }
+
     /// No pool's directory is in another's: each would take the other's replicas for its own.
     async fn not_nested(&mut self, wish: &PoolWish) -> Done<()> {
         if wish.kind != PoolKind::File {
@@ -87,7 +92,7 @@ impl Apply<'_> {
         let dir = Path::new(&wish.dir);
         for pool in load::pools_on(self.conn, &wish.node).await? {
             let (name, other) = (&pool.name, Path::new(&pool.dir));
-            if pool.kind != PoolKind::File {
+            if pool.kind != PoolKind::File || *name == wish.name {
                 continue;
             }
             if dir.starts_with(other) || other.starts_with(dir) {
@@ -107,6 +112,9 @@ impl Apply<'_> {
     /// No disk is asked for twice: the second asker would find it used, or wipe it.
     async fn devices_are_free(&mut self, wish: &PoolWish) -> Done<()> {
         for other in load::pools_on(self.conn, &wish.node).await? {
+            if other.name == wish.name {
+                continue;
+            }
             let shared = |device: &&Device| other.devices.iter().any(|taken| taken.path == device.path);
             if let Some(device) = wish.devices.iter().find(shared) {
                 return Err(Refused::Exists {

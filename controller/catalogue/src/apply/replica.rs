@@ -37,10 +37,11 @@ fn no_false_majority(volume: &Volume, level: u32) -> Done<()> {
 }
 
 /// Two replicas on one node are one disk, however many are in sync.
-fn one_per_node(volume: &Volume, placement: &Placement, replaces: Option<ReplicaId>) -> Done<()> {
+/// A `lost` replica may be replaced in its own pool, which has new storage.
+fn one_per_node(volume: &Volume, placement: &Placement, replaces: Option<ReplicaId>, lost: bool) -> Done<()> {
     let held = volume.row.replicas.iter().find(|(id, member)| {
         let pool = volume.places.get(id).map(|place| place.pool.as_str());
-        let moves = replaces == Some(**id) && pool != Some(placement.pool.as_str());
+        let moves = replaces == Some(**id) && (lost || pool != Some(placement.pool.as_str()));
         member.node == placement.node && !moves
     });
     if held.is_none() {
@@ -68,8 +69,15 @@ impl Apply<'_> {
             }
         }
         let in_order = self.level >= REPLACED_IN_ORDER;
+        let (lost, failed) = match replaces {
+            Some(old) => (
+                self.replica_is_lost(&volume, old).await?,
+                self.replica_has_failed(&volume, old).await?,
+            ),
+            None => (false, false),
+        };
         if in_order {
-            one_per_node(&volume, placement, replaces)?;
+            one_per_node(&volume, placement, replaces, lost)?;
         }
         // What is lost can't be asked which copy is right; of what is there, moving one copy must not decide it.
         let good = replaces.and_then(|old| volume.row.replicas.get(&old));
@@ -79,7 +87,7 @@ impl Apply<'_> {
                 // A tenant moves his volumes too, and knows of no node but his own.
                 let node = load::node(self.conn, &old.node).await?;
                 let there = |node: Node| node.offline_since.is_none() && node.leaving != Some(Leaving::Lost);
-                in_order && node.is_some_and(there)
+                in_order && !failed && node.is_some_and(there)
             }
             None => replaces.is_none(),
         };

@@ -231,6 +231,24 @@ pub enum Action {
         /// Can be used.
         ready: Vec<String>,
     },
+    /// Records that a pool's storage has failed, or works again.
+    PoolFailure {
+        /// Pool.
+        name: String,
+        /// Node.
+        node: String,
+        /// Whether it has failed.
+        failed: bool,
+    },
+    /// Gives a pool new storage. Everything on the previous storage is lost.
+    ReplacePool {
+        /// The new storage. The pool keeps its tags and its over-provisioning limit.
+        wish: PoolWish,
+        /// The revision of the pool that was seen to have failed.
+        expect: u64,
+        /// Proceed even if the pool holds the last copy of a volume or snapshot.
+        force: bool,
+    },
     /// Forgets a pool without replicas; its directory is left alone.
     DeletePool {
         /// Pool.

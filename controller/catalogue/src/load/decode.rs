@@ -98,6 +98,7 @@ impl FromRow<'_, SqliteRow> for PoolOn {
             devices: json(row, "devices")?,
             adopt: row.try_get("adopt")?,
             ready: row.try_get("ready")?,
+            replaced: row.try_get("replaced")?,
             revision: row.try_get("revision")?,
         })
     }

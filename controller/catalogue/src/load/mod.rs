@@ -13,6 +13,7 @@ use super::sql;
 use crate::feature_version::NEWEST;
 
 mod decode;
+pub mod pool_failure;
 
 use crate::query::{Loading, integer};
 pub use decode::eject_reason;

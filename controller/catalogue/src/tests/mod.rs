@@ -30,6 +30,7 @@ mod forced;
 mod guests;
 mod members;
 mod objects;
+mod pool_failure;
 mod replicas;
 mod restores;
 mod rollback;

@@ -1,7 +1,8 @@
 //! Nodes that are emptied: drained, declared lost, or away for so long that they are taken for lost. Each of their
 //! replicas gets another one in its place; when that is in sync, the catalogue itself lets the old one go.
+//! Replicas in [failed pools](super::failed_pools) are rebuilt by the same steps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stor_catalogue::Action;
@@ -11,6 +12,7 @@ use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{MAX_REPLICAS, Member, MemberState};
 
 use crate::observed::Observations;
+use crate::placement::failed_pools::Failures;
 use crate::placement::{self, Asked};
 use crate::policy::Policy;
 
@@ -37,7 +39,8 @@ pub fn nodes(
     let away = counted().filter(|node| !seen.online(&node.name)).count();
     let automatic = settled && policy.may_replace(away, counted().count());
     let one = |node: &Node| {
-        let overdue = automatic && !seen.online(&node.name) && is_overdue(node, policy, now);
+        let overdue =
+            automatic && !seen.online(&node.name) && is_overdue(node.offline_since.as_deref(), policy, now);
         let lost = match node.leaving {
             Some(Leaving::Lost) => true,
             Some(Leaving::Drain) => overdue,
@@ -51,8 +54,8 @@ pub fn nodes(
 }
 
 /// Away for longer than the policy allows.
-fn is_overdue(node: &Node, policy: Policy, now: jiff::Timestamp) -> bool {
-    let since = node.offline_since.as_ref().and_then(|at| at.parse().ok());
+pub(super) fn is_overdue(since: Option<&str>, policy: Policy, now: jiff::Timestamp) -> bool {
+    let since = since.and_then(|at| at.parse().ok());
     let (Some(since), Some(limit)) = (since, policy.replace_after) else {
         return false;
     };
@@ -90,14 +93,41 @@ pub enum Fate {
     Stuck(String),
 }
 
-/// What becomes of every replica on `empty` nodes. `volumes`: those with a replica there.
+/// The reasons for which replicas are evacuated.
+#[derive(Clone, Copy)]
+struct Causes<'a> {
+    empty: &'a [Empty],
+    failures: &'a Failures,
+}
+
+impl Causes<'_> {
+    fn node(&self, volume: &Volume, replica: ReplicaId) -> Option<&Empty> {
+        let member = volume.row.replicas.get(&replica)?;
+        self.empty.iter().find(|empty| empty.node == member.node)
+    }
+
+    /// Whether the replica has to be replaced.
+    fn evacuates(&self, volume: &Volume, replica: ReplicaId) -> bool {
+        self.node(volume, replica).is_some() || self.failures.is_due(volume, replica)
+    }
+
+    /// Whether the replica cannot be the source of a copy.
+    fn is_lost(&self, volume: &Volume, replica: ReplicaId) -> bool {
+        self.node(volume, replica).is_some_and(|empty| empty.lost) || self.failures.affects(volume, replica)
+    }
+}
+
+/// What becomes of every replica on `empty` nodes, and of those that `failures` has due for a rebuild.
+/// `volumes`: those with such a replica.
 pub fn steps(
     empty: &[Empty],
+    failures: &Failures,
     volumes: &[Volume],
     classes: &BTreeMap<String, ClassWish>,
     mut nodes: Vec<placement::Node>,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
+    let causes = Causes { empty, failures };
     for node in &mut nodes {
         if empty.iter().any(|empty| empty.node == node.name) {
             node.barred
@@ -108,10 +138,10 @@ pub fn steps(
         // The next one is placed as if those before were there.
         let mut planned = volume.clone();
         for (replica, member) in &volume.row.replicas {
-            let Some(of) = empty.iter().find(|empty| empty.node == member.node) else {
+            if !causes.evacuates(volume, *replica) {
                 continue;
-            };
-            let fate = fate(&planned, *replica, of, empty, classes, &mut nodes);
+            }
+            let fate = fate(&planned, *replica, causes, classes, &mut nodes);
             if let Fate::Replace(action, ..) = &fate
                 && let Action::PlaceReplica { placement, .. } = &**action
             {
@@ -131,8 +161,7 @@ pub fn steps(
 fn fate(
     volume: &Volume,
     replica: ReplicaId,
-    of: &Empty,
-    empty: &[Empty],
+    causes: Causes<'_>,
     classes: &BTreeMap<String, ClassWish>,
     nodes: &mut [placement::Node],
 ) -> Fate {
@@ -163,12 +192,13 @@ fn fate(
             ))
         };
     }
+    let lost = causes.is_lost(volume, replica);
     let unmade = volume
         .places
         .get(&replica)
         .is_some_and(|place| place.phase == ReplicaPhase::Creating);
     let awaited = unmade && is(&replica, |member| member.state == MemberState::InSync);
-    if of.lost && awaited && volume.phase == VolumePhase::Creating && !volume.goes_back && !volume.doubt {
+    if lost && awaited && volume.phase == VolumePhase::Creating && !volume.goes_back && !volume.doubt {
         return Fate::Stuck(
             "the volume waits for this replica to be made, and was never used: delete it and create it anew"
                 .into(),
@@ -180,11 +210,10 @@ fn fate(
     let class = volume.wish.class.as_ref().and_then(|class| classes.get(class));
     // The other one is replaced as soon as this one is not in its way any more, where there is a place for that.
     let replaces = volume.places.get(&replica).and_then(|place| place.replaces);
-    let emptied = |id: &ReplicaId| empty.iter().any(|empty| empty.node == node_of(id));
-    if replaces.as_ref().is_some_and(emptied) && is(&replica, Member::is_new) {
-        let mut without = volume.clone();
-        without.row.replicas.remove(&replica);
-        without.places.remove(&replica);
+    let mut without = volume.clone();
+    without.row.replicas.remove(&replica);
+    without.places.remove(&replica);
+    if replaces.is_some_and(|old| causes.evacuates(volume, old)) && is(&replica, Member::is_new) {
         let asked = Asked {
             replaces,
             ..Asked::default()
@@ -194,16 +223,11 @@ fn fate(
             return Fate::GiveUp(Box::new(Action::LeaveReplica { volume, replica }));
         }
     }
-    let gone: BTreeSet<&str> = empty.iter().filter(|e| e.lost).map(|e| e.node.as_str()).collect();
-    let source = volume
-        .row
-        .replicas
-        .values()
-        .any(|member| member.state == MemberState::InSync && !gone.contains(member.node.as_str()));
-    if of.lost && !source {
+    let source = volume.row.in_sync().any(|id| !causes.is_lost(volume, id));
+    if lost && !source {
         return Fate::Stuck("no other replica has all writes".into());
     }
-    if !of.lost
+    if !lost
         && let Some(differ) = volume.differing()
         && is(&replica, |member| member.state == MemberState::InSync)
     {
@@ -218,7 +242,9 @@ fn fate(
         replaces: Some(replica),
         ..Asked::default()
     };
-    match placement::further(volume, class, &asked, nodes) {
+    // A lost replica does not occupy its node: another pool there, or its own on a new disk, may take the new one.
+    let occupied = if lost { &without } else { volume };
+    match placement::further(occupied, class, &asked, nodes) {
         Err(refusal) => {
             let each: Vec<String> = refusal
                 .verdicts

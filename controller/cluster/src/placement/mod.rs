@@ -7,6 +7,7 @@
 mod add_replica;
 mod class_change;
 pub mod evacuation;
+pub mod failed_pools;
 mod from_snapshot;
 mod inventory;
 mod ranking;

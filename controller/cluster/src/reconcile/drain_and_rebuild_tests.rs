@@ -14,6 +14,7 @@ use super::tests::{SECOND, node_row, seen, volume};
 use crate::observed::{OFFLINE_AFTER, Observations};
 use crate::placement;
 use crate::placement::evacuation::{Empty, Fate, nodes, steps};
+use crate::placement::failed_pools::Failures;
 use crate::policy::Policy;
 
 fn rows(count: usize) -> Vec<Node> {
@@ -119,6 +120,12 @@ fn planned(of: &[Empty], volume: &Volume) -> Vec<Fate> {
 }
 
 fn planned_all(of: &[Empty], volumes: &[Volume]) -> Vec<Fate> {
+    let steps = steps(of, &Failures::default(), volumes, &BTreeMap::new(), inventory());
+    steps.into_iter().map(|step| step.fate).collect()
+}
+
+/// s1, s2 and s3, each with an empty pool.
+pub(super) fn inventory() -> Vec<placement::Node> {
     let node = |name: &str| placement::Node {
         name: name.into(),
         diskless: false,
@@ -139,9 +146,7 @@ fn planned_all(of: &[Empty], volumes: &[Volume]) -> Vec<Fate> {
             },
         }],
     };
-    let nodes = ["s1", "s2", "s3"].map(node).to_vec();
-    let steps = steps(of, volumes, &BTreeMap::new(), nodes);
-    steps.into_iter().map(|step| step.fate).collect()
+    ["s1", "s2", "s3"].map(node).to_vec()
 }
 
 #[test]

@@ -9,6 +9,8 @@ mod clones;
 mod drain_and_rebuild;
 #[cfg(test)]
 mod drain_and_rebuild_tests;
+#[cfg(test)]
+mod failed_pool_tests;
 mod multi_attach;
 mod node_reports;
 mod offline_resync;
@@ -27,18 +29,19 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use stor_catalogue::Action;
 use stor_catalogue::ca;
+use stor_catalogue::feature_version::FAULT_RECOVERY;
 use stor_catalogue::load::{self, Which};
-use stor_catalogue::row::{Node, Volume};
+use stor_catalogue::row::Node;
 use stor_catalogue::snapshot;
 use stor_raft::Leadership;
 use tokio::sync::watch;
 
 use crate::cluster::{Cluster, Look, Trouble};
 use crate::observed::Observations;
-use crate::placement;
 use crate::placement::evacuation;
 use crate::policy::Policy;
 use clones::Clones;
+pub use drain_and_rebuild::{failures, plan_emptying};
 use offline_resync::Healing;
 use repair_events::Mended;
 use snapshots::Batches;
@@ -181,11 +184,14 @@ async fn actions(
     actions.extend(pending_changes::replaced(&replaced, &seen));
     actions.extend(pending_changes::growing(&growing, &seen));
     actions.extend(pending_changes::bereft(&bereft));
-    if !empty.is_empty() {
-        actions.extend(drain_and_rebuild::actions(
-            plan_emptying(&mut look, &empty).await?,
-        ));
+    if load::level(look.rows()).await? >= FAULT_RECOVERY {
+        let conditions = load::pool_failure::conditions(look.rows()).await?;
+        actions.extend(drain_and_rebuild::record_failures(&conditions, &seen));
     }
+    let failures = failures(cluster, &mut look).await?;
+    actions.extend(drain_and_rebuild::actions(
+        plan_emptying(&mut look, &empty, &failures).await?,
+    ));
     if settled && look_at.is_time(Instant::now()) {
         actions.extend(due_scrubs(&mut look, cluster.policy).await?);
     }
@@ -217,30 +223,6 @@ async fn due_scrubs(look: &mut Look, policy: Policy) -> Result<Vec<Action>, Trou
     }
     let now = jiff::Timestamp::now();
     Ok(scrubs::decide(&volumes, &classes, &look.seen, policy, now))
-}
-
-/// What becomes of every replica on these nodes, in the order of volumes.
-pub async fn plan_emptying(
-    look: &mut Look,
-    empty: &[evacuation::Empty],
-) -> Result<Vec<evacuation::Step>, Trouble> {
-    let mut volumes: BTreeMap<String, Volume> = BTreeMap::new();
-    for empty in empty {
-        let on = load::volumes_which(look.rows(), Which::On(&empty.node)).await?;
-        volumes.extend(on.into_iter().map(|volume| (volume.name.clone(), volume)));
-    }
-    let mut classes = BTreeMap::new();
-    for class in volumes.values().filter_map(|volume| volume.wish.class.clone()) {
-        if let Some(found) = load::class(look.rows(), &class).await? {
-            classes.insert(class, found.wish);
-        }
-    }
-    let nodes = load::nodes(look.rows()).await?;
-    let pools = load::pools(look.rows()).await?;
-    let tenants = stor_catalogue::tenant::all(look.rows()).await?;
-    let nodes = placement::nodes(&nodes, &pools, &tenants, &look.seen);
-    let volumes: Vec<Volume> = volumes.into_values().collect();
-    Ok(evacuation::steps(empty, &volumes, &classes, nodes))
 }
 
 /// Looked at only while something is in doubt: that goes through all that every node reports.

@@ -2,7 +2,8 @@
 //! replica, brings the others up to date, makes the members equal after an unclean end, and is stopped.
 //!
 //! It is an attachment of its own purpose that gives way to a user's at once. It starts only when every in-sync
-//! replica is there, so that healing never takes a member out of the set that was merely away.
+//! replica is there, so that healing never takes a member out of the set that was merely away. It does not wait for
+//! a lost node, nor, during a rebuild, for a replica that its node reports as unusable.
 //!
 //! Such an engine also fences the one of a node that was cut off, as a user's would: at once, and with the replicas that are there.
 
@@ -21,6 +22,7 @@ use stor_replication::volume_row::{Member, MemberState};
 
 use super::pending_changes::are_there;
 use crate::observed::Observations;
+use crate::placement::failed_pools::is_unusable;
 use crate::policy::Timeouts;
 
 /// A need must last this long: a user who detaches here and attaches there comes first.
@@ -339,10 +341,14 @@ fn healer(volume: &Volume, seen: &Observations, gone: &BTreeSet<String>, asked: 
     if !unequal && !asked && !waiting(volume, seen) {
         return None;
     }
+    let rebuilding = volume
+        .places
+        .values()
+        .any(|place| place.replaces.is_some_and(|old| is_unusable(volume, old, seen)));
     let mut first = None;
     for id in volume.row.in_sync() {
         let member = volume.row.replicas.get(&id)?;
-        if gone.contains(&member.node) {
+        if gone.contains(&member.node) || rebuilding && is_unusable(volume, id, seen) {
             continue;
         }
         let report = seen.replica(&member.node, volume.row.volume, id)?;

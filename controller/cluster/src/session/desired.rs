@@ -206,6 +206,7 @@ fn pool(row: PoolOn) -> proto::Pool {
         make: !row.ready,
         adopt: row.adopt,
         revision: if row.ready { 0 } else { row.revision },
+        replaces: row.replaced && !row.ready,
     }
 }
 

@@ -76,6 +76,7 @@ fn a_storage_node_is_told_of_its_replicas_only() {
         "s1",
         9,
         vec![PoolOn {
+            replaced: false,
             name: "sp01".into(),
             kind: PoolKind::File,
             dir: "/p".into(),

@@ -8,14 +8,42 @@ use stor_proto::satellite::SnapshotCopyState;
 
 use super::health::{Facts, check};
 use crate::observed::Observations;
-use crate::placement::evacuation::Fate;
+use crate::placement::evacuation::{Fate, Step};
 
 /// Of one kind of obstacle, this many are named.
 const NAMED: usize = 3;
 
 pub(super) fn checks(facts: &Facts<'_>) -> Vec<Check> {
     let leaving = facts.node_rows.iter().filter(|node| node.leaving.is_some());
-    leaving.filter_map(|node| stuck(node, facts)).collect()
+    let mut checks: Vec<Check> = leaving.filter_map(|node| stuck(node, facts)).collect();
+    checks.extend(not_rebuilt(facts));
+    checks
+}
+
+/// Replicas in failed or replaced pools whose rebuild is due and cannot start.
+fn not_rebuilt(facts: &Facts<'_>) -> Vec<Check> {
+    let stays = |node: &str| {
+        let mut nodes = facts.node_rows.iter();
+        nodes.any(|row| row.name == node && row.leaving.is_none())
+    };
+    let blocked = |step: &Step| {
+        let Fate::Stuck(why) = &step.fate else {
+            return None;
+        };
+        let Step { volume, node, .. } = step;
+        Some(check(
+            "REBUILD_BLOCKED",
+            Severity::Warning,
+            format!("the replica of volume {volume} in a failed pool on {node} cannot be rebuilt: {why}"),
+            format!("replica/{volume}/{node}"),
+            &format!(
+                "add a pool that satisfies the volume's rules, or install a new disk and run storctl pool replace \
+                 POOL --node {node}; if no other replica has all writes, bring the old disk back"
+            ),
+        ))
+    };
+    let steps = facts.emptying.iter().filter(|step| stays(&step.node));
+    steps.filter_map(blocked).collect()
 }
 
 fn stuck(node: &Node, facts: &Facts<'_>) -> Option<Check> {

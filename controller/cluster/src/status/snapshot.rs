@@ -6,6 +6,7 @@ use stor_catalogue::snapshot::{self as row, CopyPhase, SnapshotPhase};
 use stor_proto::satellite::{SnapshotCopyState as Reported, SnapshotCopyStatus};
 
 use crate::observed::Observations;
+use crate::placement::failed_pools::failure;
 use crate::status::evacuation::not_copied;
 use crate::status::health::check;
 
@@ -17,10 +18,12 @@ pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, seen: &Observation
         .map(|(replica, copy)| {
             let report = seen.copy(&copy.node, one.id, *replica);
             let reported = report.map(SnapshotCopyStatus::state);
+            let failed_pool = failure(seen, &copy.node, &copy.pool);
             let state = match (copy.phase, reported) {
                 _ if !seen.online(&copy.node) => State::Offline,
                 (_, Some(Reported::Failed)) => State::Failed,
                 (CopyPhase::Deleting, _) => State::Deleting,
+                _ if failed_pool.is_some() => State::Failed,
                 (CopyPhase::Creating, _) if one.phase != SnapshotPhase::Creating => State::Copying,
                 (CopyPhase::Creating, _) => State::Creating,
                 (CopyPhase::Ready, Some(Reported::Missing)) => State::Missing,
@@ -32,7 +35,10 @@ pub fn snapshot(one: &row::Snapshot, volume: Option<&Volume>, seen: &Observation
                 node: copy.node.clone(),
                 pool: copy.pool.clone(),
                 state,
-                reason: report.map(|report| report.error.clone()).unwrap_or_default(),
+                reason: failed_pool
+                    .map(|pool| pool.error.clone())
+                    .or_else(|| report.map(|report| report.error.clone()))
+                    .unwrap_or_default(),
                 allocated_bytes: there.map(|report| report.allocated_bytes),
                 own_bytes: there
                     .filter(|report| !report.own_unknown)
@@ -81,10 +87,13 @@ pub(super) fn checks(all: &[row::Snapshot], volumes: &[Volume], seen: &Observati
     for one in all.iter().filter(|one| one.phase == SnapshotPhase::Ready) {
         let object = format!("snapshot/{}", one.title());
         let kept = || one.copies.values().filter(|copy| copy.phase == CopyPhase::Ready);
-        if !kept().any(|copy| seen.online(&copy.node)) {
+        if !kept().any(|copy| seen.online(&copy.node) && failure(seen, &copy.node, &copy.pool).is_none()) {
             let nodes: Vec<&str> = kept().map(|copy| copy.node.as_str()).collect();
             let message = format!("no copy of snapshot {} can be reached", one.title());
-            let remedy = format!("bring a node back that holds it: {}", nodes.join(", "));
+            let remedy = format!(
+                "bring a node back that holds it, with its pool: {}",
+                nodes.join(", ")
+            );
             checks.push(check(
                 "SNAPSHOT_UNREACHABLE",
                 Severity::Error,

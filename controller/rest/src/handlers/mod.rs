@@ -13,6 +13,7 @@ mod node_drain;
 mod nodes;
 mod orphans;
 mod pool_backing;
+mod pool_replace;
 mod pools;
 mod probes;
 mod recovery;
@@ -72,6 +73,7 @@ pub(crate) fn documented() -> OpenApiRouter {
         .routes(routes!(node_drain::undrain))
         .routes(routes!(pools::list, pools::create))
         .routes(routes!(pools::get, pools::set, pools::delete))
+        .routes(routes!(pool_replace::replace))
         .routes(routes!(classes::list, classes::create))
         .routes(routes!(classes::get, classes::delete))
         .routes(routes!(volumes::list, volumes::create))

@@ -59,8 +59,9 @@ async fn empty(ctx: &Context, name: String, manner: Manner, how: Leaving) -> Ans
             node: node.name,
             lost,
         }];
-        let steps = reconcile::plan_emptying(&mut look, &empty).await?;
-        let mut steps: Vec<String> = steps.iter().map(told).collect();
+        let failures = reconcile::failures(ctx.cluster(), &mut look).await?;
+        let steps = reconcile::plan_emptying(&mut look, &empty, &failures).await?;
+        let mut steps: Vec<String> = steps.iter().filter(|step| step.node == name).map(told).collect();
         let held = snapshot::snapshots(look.rows(), Which::At(&name, None)).await?;
         steps.extend(held.iter().map(|one| {
             let title = one.title();

@@ -25,8 +25,23 @@ pub(super) struct Place {
     pub(super) devices: Vec<Device>,
 }
 
+/// What a disk path means that the pool already has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Disks {
+    /// The pool's own disk: the request is repeated.
+    AsRecorded,
+    /// The disk that is there now: a new disk often gets the path of the dead one.
+    Current,
+}
+
+/// The thin pool for replacement disks. Its volume group gets a new name, because the dead one's name may stay in
+/// use by LVM and the device mapper until the node is restarted.
+pub(super) fn replacement_thin_pool(pool: &str, node: &str, revision: u64) -> String {
+    format!("{}/{THIN}", group_of(pool, &format!("{node}-{revision}")))
+}
+
 /// Reads the place out of what was asked for.
-pub(super) async fn place(ctx: &Context, spec: &PoolSpec) -> Result<Place, Failure> {
+pub(super) async fn place(ctx: &Context, spec: &PoolSpec, disks: Disks) -> Result<Place, Failure> {
     let thin = !spec.lvm_thin.is_empty() || !spec.devices.is_empty();
     match (spec.dir.is_empty(), thin) {
         (false, true) => Err(Failure::invalid(
@@ -44,7 +59,7 @@ pub(super) async fn place(ctx: &Context, spec: &PoolSpec) -> Result<Place, Failu
             devices: Vec::new(),
         }),
         (true, true) => {
-            let (devices, there) = devices(ctx, spec).await?;
+            let (devices, there) = devices(ctx, spec, disks).await?;
             let dir = match there {
                 // Pools of earlier versions have other names.
                 Some(dir) if spec.lvm_thin.is_empty() => dir,
@@ -148,7 +163,11 @@ fn thin_pool(spec: &PoolSpec) -> Result<String, Failure> {
 }
 
 /// The disks as their node sees them now. Of a pool that is there already, as they were, and the thin pool that was made of them.
-async fn devices(ctx: &Context, spec: &PoolSpec) -> Result<(Vec<Device>, Option<String>), Failure> {
+async fn devices(
+    ctx: &Context,
+    spec: &PoolSpec,
+    disks: Disks,
+) -> Result<(Vec<Device>, Option<String>), Failure> {
     if spec.devices.is_empty() {
         if spec.wipe {
             return Err(Failure::invalid("there are no disks to wipe: none is given"));
@@ -164,7 +183,8 @@ async fn devices(ctx: &Context, spec: &PoolSpec) -> Result<(Vec<Device>, Option<
         )));
     }
     let mut look = ctx.look().await?;
-    if let Some(row) = load::pool(look.rows(), &spec.name, &spec.node).await?
+    if disks == Disks::AsRecorded
+        && let Some(row) = load::pool(look.rows(), &spec.name, &spec.node).await?
         && row.wish.devices.iter().map(|device| &device.path).eq(&paths)
     {
         return Ok((row.wish.devices, Some(row.wish.dir)));

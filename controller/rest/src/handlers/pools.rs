@@ -77,7 +77,7 @@ pub(super) async fn get(
     show_pool(&ctx, &name, &node, StatusCode::OK).await
 }
 
-async fn show_pool(ctx: &Context, name: &str, node: &str, status: StatusCode) -> Answer {
+pub(super) async fn show_pool(ctx: &Context, name: &str, node: &str, status: StatusCode) -> Answer {
     let mut look = ctx.look().await?;
     let own = own_pools(&mut look).await?;
     let row = load::pool(look.rows(), name, node)
@@ -99,7 +99,7 @@ pub(super) async fn create(
 ) -> Answer {
     name::check(name::Kind::Pool, &spec.name).map_err(Failure::invalid)?;
     name::check_tags(&spec.tags).map_err(Failure::invalid)?;
-    let place = pool_backing::place(&ctx, &spec).await?;
+    let place = pool_backing::place(&ctx, &spec, pool_backing::Disks::AsRecorded).await?;
     let wish = PoolWish {
         name: spec.name,
         node: spec.node,

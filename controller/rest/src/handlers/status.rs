@@ -37,11 +37,8 @@ pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<Nothing
         Some(evacuation::Empty { node, lost })
     });
     let leaving: Vec<_> = leaving.collect();
-    let emptying = if leaving.is_empty() {
-        Vec::new()
-    } else {
-        reconcile::plan_emptying(&mut look, &leaving).await?
-    };
+    let failures = reconcile::failures(ctx.cluster(), &mut look).await?;
+    let emptying = reconcile::plan_emptying(&mut look, &leaving, &failures).await?;
     let authority = ca_rotation::progress(ctx.cluster(), &mut look).await?;
     let seen = &look.seen;
     let status = status::status(status::Facts {

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use reqwest::Method;
 use serde::Serialize;
 
+use crate::maintenance::PoolReplacement;
 use crate::objects::{
     AttachmentSpec, ClassSpec, JoinTokenSpec, NodeChange, NodeSpec, OrphanRemoval, PoolChange, PoolSpec,
     ReplicaSpec, RestoreSpec, ScrubSpec, SnapshotsSpec, TenantChange, TenantSpec, TokenSpec, VolumeAdoption,
@@ -57,6 +58,13 @@ pub enum Wish<'a> {
     DeletePool {
         name: &'a str,
         node: &'a str,
+        force: bool,
+    },
+    /// Give a failed pool new storage.
+    ReplacePool {
+        name: &'a str,
+        node: &'a str,
+        storage: &'a PoolReplacement,
         force: bool,
     },
     /// Remove what belongs to nothing.
@@ -189,6 +197,17 @@ impl Wish<'_> {
                 Method::DELETE,
                 format!("pools/{}/nodes/{}", segment(name), segment(node)),
                 None,
+                *force,
+            ),
+            Self::ReplacePool {
+                name,
+                node,
+                storage,
+                force,
+            } => (
+                Method::POST,
+                format!("pools/{}/nodes/{}/replace", segment(name), segment(node)),
+                body(storage),
                 *force,
             ),
             Self::RemoveOrphans { name, node, removal } => (

@@ -1,6 +1,7 @@
 //! What can be changed. Each call sends a [`Wish`].
 
 use super::{Client, Error, Wish};
+use crate::maintenance::PoolReplacement;
 use crate::objects::{
     Attachment, AttachmentSpec, Class, ClassSpec, JoinToken, JoinTokenSpec, NewToken, Node, NodeChange,
     NodeSpec, OrphanRemoval, Page, Plan, Pool, PoolChange, PoolSpec, ReplicaSpec, RestoreSpec, ScrubSpec,
@@ -82,6 +83,23 @@ impl Client {
     /// Takes a pool away from one node; with `force` also when the node still has to remove something there.
     pub async fn delete_pool(&self, name: &str, node: &str, force: bool) -> Result<(), Error> {
         self.send_delete(&Wish::DeletePool { name, node, force }).await
+    }
+
+    /// Gives a failed pool new storage; with `force` even if the old storage holds the last copy of something.
+    pub async fn replace_pool(
+        &self,
+        name: &str,
+        node: &str,
+        storage: &PoolReplacement,
+        force: bool,
+    ) -> Result<Pool, Error> {
+        let wish = Wish::ReplacePool {
+            name,
+            node,
+            storage,
+            force,
+        };
+        self.send(&wish, false).await
     }
 
     /// Has the node remove what belongs to nothing; done when [`Client::orphans`] does not tell of it any more.

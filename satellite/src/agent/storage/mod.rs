@@ -4,6 +4,7 @@
 //! up its own pool and nothing else. A job checks the pool, makes the directories of replicas and removes
 //! replicas; the replica server, told here what to serve, makes and opens the files.
 
+mod pool_replacement;
 mod pool_state;
 pub mod pool_worker;
 mod report;
@@ -36,6 +37,8 @@ type Key = (VolumeId, ReplicaId);
 #[derive(Debug)]
 pub struct Done {
     pool: String,
+    /// The id of the slot that started the job.
+    slot: uuid::Uuid,
     /// Of what was asked for when it began.
     revision: u64,
     keeper: Keeper,
@@ -61,6 +64,8 @@ pub struct Storage {
     specs: BTreeMap<Key, ReplicaSpec>,
     reports: Vec<ReplicaReport>,
     deleted: BTreeSet<Key>,
+    /// Replicas that the server still has open on abandoned storage.
+    abandoned: BTreeSet<Key>,
     /// Copies of snapshots that are made anew.
     recopies: Recopies,
     done: mpsc::Sender<Done>,
@@ -88,6 +93,7 @@ impl Storage {
             specs: BTreeMap::new(),
             reports: Vec::new(),
             deleted: BTreeSet::new(),
+            abandoned: BTreeSet::new(),
             recopies: Recopies::new(peers.unwrap_or_default()),
             done,
             boot: boot.to_owned(),
@@ -109,6 +115,7 @@ impl Storage {
         // What is served is told below.
         self.allow_copies();
         self.let_go();
+        self.abandon_replaced();
         let mut former = BTreeSet::new();
         for (name, spec) in &desired.pools {
             let revision = desired.pool_revisions.get(name).copied().unwrap_or(0);
@@ -189,6 +196,7 @@ impl Storage {
             copies: self.copies(name),
             wanted: self.wanted(),
             remove: Vec::new(),
+            test_disk: self.has_failed_replica(name),
         };
         let opener = Opener {
             node: self.node.clone(),
@@ -216,7 +224,7 @@ impl Storage {
             cache: known.and_then(|known| known.cache.clone()),
             ..opener
         };
-        let (pool, leaving) = (name.to_owned(), slot.leaving);
+        let (pool, leaving, id) = (name.to_owned(), slot.leaving, slot.id);
         // The record has the disks also of one that was taken back without naming them.
         let recorded = known.filter(|_| leaving).and_then(|known| known.leaving(name));
         let spec = recorded.unwrap_or_else(|| slot.spec.clone());
@@ -241,6 +249,7 @@ impl Storage {
             // The agent ends when nobody listens.
             drop(done.blocking_send(Done {
                 pool,
+                slot: id,
                 revision,
                 keeper,
                 outcome,
@@ -324,7 +333,7 @@ impl Storage {
 
     /// Takes what a job found.
     pub fn take(&mut self, done: Done) -> Result<(), KnownError> {
-        let Some(slot) = self.pools.get_mut(&done.pool) else {
+        let Some(slot) = self.pools.get_mut(&done.pool).filter(|slot| slot.id == done.slot) else {
             return Ok(());
         };
         slot.keeper = Some(done.keeper);
@@ -409,6 +418,8 @@ impl Storage {
             ..KnownPool::asked(spec, revision)
         };
         let mut changes = vec![KnownChange::Pool(pool.to_owned(), found)];
+        let open = self.open();
+        self.abandoned.retain(|key| open.contains(key));
         for (key, result) in &report.replicas {
             let Some(wanted) = self.desired.replicas.get(key) else {
                 continue;
@@ -419,7 +430,9 @@ impl Storage {
                     self.deleted.insert(*key);
                     changes.push(KnownChange::Deleted(key.0, key.1));
                 }
-                (Wish::Serve | Wish::Make { .. }, Ok(work)) if !work.deleted => {
+                (Wish::Serve | Wish::Make { .. }, Ok(work))
+                    if !work.deleted && !self.abandoned.contains(key) =>
+                {
                     let spec = self.spec(*key, wanted, report);
                     self.specs.insert(*key, spec);
                 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use crate::agent::storage::pool_worker::{Keeper, PoolReport, Search};
 use crate::pool::lvm::command::Lvm;
@@ -28,6 +29,8 @@ const SLOW_THIN: Duration = Duration::from_mins(3);
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) spec: PoolSpec,
+    /// Tells its jobs from those of abandoned storage, which may finish at any later time.
+    pub(super) id: Uuid,
     /// Absent while a job has it.
     pub(super) keeper: Option<Keeper>,
     /// When the last job began.
@@ -51,6 +54,7 @@ impl Slot {
     pub(super) fn new(spec: PoolSpec, lvm: &Lvm) -> Self {
         Self {
             spec,
+            id: Uuid::new_v4(),
             keeper: Some(Keeper::new(lvm.clone())),
             since: Instant::now(),
             again: false,

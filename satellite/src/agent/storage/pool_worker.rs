@@ -16,7 +16,7 @@ use crate::pool::lvm::{ThinError, was_refused};
 use crate::pool::orphans::{self, Orphan, Refused, Wanted};
 use crate::pool::probe::Snapshots;
 use crate::pool::write_cache_id::Cache;
-use crate::pool::{Kind, Opener, PoolError, PoolSpec, Usage};
+use crate::pool::{Kind, Opener, PoolError, PoolSpec, Usage, checks};
 use crate::snapshot::file_pool::{Copies, CopyWork, Found};
 use crate::snapshot::thin_pool;
 
@@ -59,6 +59,8 @@ pub struct PoolReport {
     pub snapshots: Snapshots,
     /// Why nothing new should come into it; what is in it is served.
     pub obstacle: Option<String>,
+    /// The obstacle is a failure of the storage, and not a lack of space.
+    pub storage_failed: bool,
     /// See [`Backing::occupant`].
     pub occupant: Option<String>,
     /// What was done, or why not.
@@ -101,6 +103,8 @@ pub struct Task {
     pub wanted: Option<Wanted>,
     /// What belongs to nothing and is to be removed.
     pub remove: Vec<String>,
+    /// A replica in the pool has failed: test whether the disk still takes writes.
+    pub test_disk: bool,
 }
 
 impl Keeper {
@@ -154,7 +158,11 @@ impl Keeper {
             pool
         };
         let usage = pool.usage()?;
-        let obstacle = pool.obstacle(usage);
+        let obstacle = pool.obstacle(usage).or_else(|| match pool.room() {
+            Room::Directory(path) if task.test_disk => checks::write_test(&path).err(),
+            Room::Directory(_) | Room::Thin(_) => None,
+        });
+        let storage_failed = obstacle.as_ref().is_some_and(PoolError::is_storage_failure);
         // A directory that is another one now must not get anything.
         let elsewhere = obstacle.as_ref().is_some_and(is_elsewhere);
         let silent = obstacle.as_ref().is_some_and(is_silent);
@@ -210,6 +218,7 @@ impl Keeper {
             snapshots: pool.snapshots(),
             occupant: pool.occupant(),
             obstacle,
+            storage_failed,
             replicas,
             mended: match pool.room() {
                 Room::Directory(_) => None,

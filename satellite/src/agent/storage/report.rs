@@ -33,6 +33,7 @@ impl Storage {
                 match &slot.last {
                     Some(Ok(report)) => {
                         status.error = report.obstacle.clone().unwrap_or_default();
+                        status.storage_failed = report.storage_failed;
                         status.capacity_bytes = report.usage.capacity;
                         status.free_bytes = report.usage.free;
                         status.metadata_capacity_bytes = report.usage.metadata_capacity;
@@ -48,11 +49,15 @@ impl Storage {
                             status.mended_at = mended.at;
                         }
                     }
-                    Some(Err(error)) => status.error.clone_from(error),
+                    Some(Err(error)) => {
+                        status.error.clone_from(error);
+                        status.storage_failed = true;
+                    }
                     None => {}
                 }
                 if let Some(why) = self.waits(slot) {
                     status.error = why;
+                    status.storage_failed = true;
                 }
                 // Not looked at yet: saying nothing is better than saying it has no space.
                 (slot.last.is_some() || !status.error.is_empty()).then_some(status)
@@ -181,6 +186,9 @@ impl Storage {
         let served = report.map(|report| &report.state);
         let (state, error) = match (wanted.wish, served) {
             (Wish::Delete, _) if self.deleted.contains(&key) => (Told::Deleted, String::new()),
+            (Wish::Serve | Wish::Make { .. }, Some(_)) if self.abandoned.contains(&key) => {
+                (Told::Missing, String::new())
+            }
             (Wish::Serve | Wish::Make { .. }, Some(ReplicaState::Ready)) => (Told::Ready, String::new()),
             (Wish::Serve | Wish::Make { .. }, Some(ReplicaState::Missing)) => (Told::Missing, String::new()),
             (

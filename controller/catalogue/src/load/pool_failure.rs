@@ -1,0 +1,60 @@
+//! Failed pools, and the replicas that were lost with replaced storage.
+
+use sqlx::{Row as _, SqliteConnection};
+use stor_replication::ids::{ReplicaId, VolumeId};
+
+use super::decode::uuid;
+use crate::query::{Loading, from_columns};
+use crate::sql;
+
+/// Whether a pool works, as last recorded.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PoolCondition {
+    /// Pool.
+    pub name: String,
+    /// Node.
+    pub node: String,
+    /// Its current storage has been usable at least once.
+    pub ready: bool,
+    /// When it failed, RFC 3339; `None` while it works.
+    pub failed_since: Option<String>,
+}
+
+from_columns!(PoolCondition {
+    name,
+    node,
+    ready,
+    failed_since
+});
+
+/// A replica on storage that has been replaced.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LostReplica {
+    /// Volume.
+    pub volume: VolumeId,
+    /// Replica.
+    pub replica: ReplicaId,
+    /// Node.
+    pub node: String,
+}
+
+/// The condition of every pool.
+pub fn conditions(conn: &mut SqliteConnection) -> Loading<'_, Vec<PoolCondition>> {
+    Box::pin(async move { sqlx::query_as(sql::POOL_CONDITIONS).fetch_all(conn).await })
+}
+
+/// Lost replicas that still belong to their volumes.
+pub fn lost_replicas(conn: &mut SqliteConnection) -> Loading<'_, Vec<LostReplica>> {
+    Box::pin(async move {
+        let rows = sqlx::query(sql::LOST_REPLICAS).fetch_all(conn).await?;
+        rows.iter()
+            .map(|row| {
+                Ok(LostReplica {
+                    volume: VolumeId(uuid(row, "volume")?),
+                    replica: ReplicaId(row.try_get("replica")?),
+                    node: row.try_get("node")?,
+                })
+            })
+            .collect()
+    })
+}

@@ -1,0 +1,126 @@
+//! Failed pools on nodes that are connected, and which of them are due for a rebuild.
+//!
+//! A failed pool is treated like a lost node: its replicas are rebuilt after the same delay, and not while too
+//! much of the cluster is affected.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stor_catalogue::command::{Leaving, NodeKind};
+use stor_catalogue::load::pool_failure::{LostReplica, PoolCondition};
+use stor_catalogue::row::{Node, Volume};
+use stor_proto::satellite::{PoolStatus, ReplicaState};
+use stor_replication::ids::{ReplicaId, VolumeId};
+
+use super::evacuation::is_overdue;
+use crate::observed::Observations;
+use crate::policy::Policy;
+
+/// Whether a pool's data cannot be read or written. A full pool has not failed.
+pub fn has_failed(report: &PoolStatus) -> bool {
+    // Release 0.1.0 has no flag, and reports no capacity for a pool that it cannot open.
+    !report.error.is_empty() && (report.storage_failed || report.capacity_bytes == 0)
+}
+
+/// The report of a pool that its connected node says has failed.
+pub fn failure<'a>(seen: &'a Observations, node: &str, pool: &str) -> Option<&'a PoolStatus> {
+    seen.node(node)?
+        .pools
+        .get(pool)
+        .filter(|report| has_failed(report))
+}
+
+/// Whether a replica's node is connected and reports that the replica or its pool is unusable.
+pub fn is_unusable(volume: &Volume, replica: ReplicaId, seen: &Observations) -> bool {
+    let (Some(member), Some(place)) = (volume.row.replicas.get(&replica), volume.places.get(&replica)) else {
+        return false;
+    };
+    failure(seen, &member.node, &place.pool).is_some()
+        || is_broken(seen, &member.node, volume.row.volume, replica)
+}
+
+fn is_broken(seen: &Observations, node: &str, volume: VolumeId, replica: ReplicaId) -> bool {
+    seen.replica(node, volume, replica)
+        .is_some_and(|report| matches!(report.state(), ReplicaState::Failed | ReplicaState::Missing))
+}
+
+/// Storage that is unusable although its node is connected.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Failures {
+    /// Failed pools, as node and pool.
+    pub failed: BTreeSet<(String, String)>,
+    /// The failed pools whose replicas are rebuilt now.
+    pub due: BTreeSet<(String, String)>,
+    /// Replicas that were lost with replaced storage, and their nodes.
+    pub lost: BTreeMap<(VolumeId, ReplicaId), String>,
+}
+
+impl Failures {
+    /// Finds the failures. No pool is due yet: see [`Failures::schedule`].
+    pub fn find(pools: &[PoolCondition], lost: Vec<LostReplica>, seen: &Observations) -> Self {
+        let failed = pools
+            .iter()
+            .filter(|pool| failure(seen, &pool.node, &pool.name).is_some());
+        // A replica that its node serves after all needs no rebuild: the old disk was put back.
+        let lost = lost
+            .into_iter()
+            .filter(|one| is_broken(seen, &one.node, one.volume, one.replica));
+        Self {
+            failed: failed
+                .map(|pool| (pool.node.clone(), pool.name.clone()))
+                .collect(),
+            due: BTreeSet::new(),
+            lost: lost.map(|one| ((one.volume, one.replica), one.node)).collect(),
+        }
+    }
+
+    /// Marks the pools as due that have failed for longer than the policy allows. `occupied` holds the pools with
+    /// replicas: a failed pool that is already empty says nothing about a wider outage.
+    pub fn schedule(
+        &mut self,
+        pools: &[PoolCondition],
+        occupied: &BTreeSet<(String, String)>,
+        nodes: &[Node],
+        seen: &Observations,
+        policy: Policy,
+        now: jiff::Timestamp,
+    ) {
+        let failing: BTreeSet<&String> = self.failed.intersection(occupied).map(|(node, _)| node).collect();
+        let counted = || {
+            let storage = nodes.iter().filter(|node| node.kind == NodeKind::Storage);
+            storage.filter(|node| node.leaving != Some(Leaving::Lost))
+        };
+        let affected = counted().filter(|node| !seen.online(&node.name) || failing.contains(&node.name));
+        if !policy.may_replace(affected.count(), counted().count()) {
+            return;
+        }
+        self.due = pools
+            .iter()
+            .filter(|pool| is_overdue(pool.failed_since.as_deref(), policy, now))
+            .map(|pool| (pool.node.clone(), pool.name.clone()))
+            .filter(|pool| self.failed.contains(pool) && occupied.contains(pool))
+            .collect();
+    }
+
+    /// The nodes that hold a replica to rebuild.
+    pub fn nodes(&self) -> impl Iterator<Item = &str> {
+        let due = self.due.iter().map(|(node, _)| node);
+        due.chain(self.lost.values()).map(String::as_str)
+    }
+
+    /// Whether the replica's data is unavailable.
+    pub(super) fn affects(&self, volume: &Volume, replica: ReplicaId) -> bool {
+        self.is_lost_or_in(&self.failed, volume, replica)
+    }
+
+    /// Whether the replica is rebuilt now.
+    pub(super) fn is_due(&self, volume: &Volume, replica: ReplicaId) -> bool {
+        self.is_lost_or_in(&self.due, volume, replica)
+    }
+
+    fn is_lost_or_in(&self, pools: &BTreeSet<(String, String)>, volume: &Volume, replica: ReplicaId) -> bool {
+        let location = volume.row.replicas.get(&replica).zip(volume.places.get(&replica));
+        self.lost.contains_key(&(volume.row.volume, replica))
+            || location
+                .is_some_and(|(member, place)| pools.contains(&(member.node.clone(), place.pool.clone())))
+    }
+}

@@ -1,0 +1,40 @@
+//! Failed storage: noticing it, and abandoning it when the pool gets a new disk.
+//!
+//! Abandoned storage is never read or written again, because a dead disk may hang. The record of which replicas
+//! were once created stays, so a replica of the old disk is reported missing and is never recreated empty.
+
+use super::Storage;
+use crate::agent::inventory::KnownChange;
+use crate::replica_server::ReplicaState;
+
+impl Storage {
+    /// Forgets the previous storage of every pool that was replaced, and closes its replicas.
+    pub(super) fn abandon_replaced(&mut self) {
+        for name in self.desired.replaced_pools.clone() {
+            let revision = self.desired.pool_revisions.get(&name).copied().unwrap_or(0);
+            if self.known.former(&name, revision).is_none() {
+                continue;
+            }
+            if let Err(error) = self.known.change([KnownChange::NoPool(name.clone())]) {
+                tracing::warn!(pool = name, %error, "the pool's previous storage cannot be forgotten");
+                continue;
+            }
+            tracing::warn!(pool = name, "the pool's previous storage is abandoned");
+            self.pools.remove(&name);
+            let replicas = self.desired.replicas.iter();
+            for (key, _) in replicas.filter(|(_, replica)| replica.pool == name) {
+                if self.specs.remove(key).is_some() {
+                    self.abandoned.insert(*key);
+                }
+            }
+        }
+    }
+
+    /// Whether the server reports an I/O failure of a replica in the pool.
+    pub(super) fn has_failed_replica(&self, pool: &str) -> bool {
+        self.reports.iter().any(|report| {
+            let wanted = self.desired.replicas.get(&(report.volume, report.replica));
+            matches!(report.state, ReplicaState::Failed(_)) && wanted.is_some_and(|one| one.pool == pool)
+        })
+    }
+}
