@@ -225,6 +225,7 @@ mod tests {
             "node lost s1",
             "node token s1",
             "volume resize db1 20Gi",
+            "volume resize db1 --cancel",
             "volume set db1 --min-in-sync 1",
             "replica list",
             "replica list db1 --node s1",

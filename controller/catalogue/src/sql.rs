@@ -259,6 +259,8 @@ statements! {
     SET_REPLACES = "UPDATE replicas SET replaces = ? WHERE volume = ? AND replica = ?";
     PASS_REPLACES_ON = "UPDATE replicas SET replaces = ? WHERE volume = ? AND replaces = ?";
     SET_GROW_TO = "UPDATE volumes SET grow_to = ?, revision = ? WHERE id = ?";
+    NOTE_CANCELLED_SIZE = "UPDATE volumes SET cancelled_size = MAX(COALESCE(cancelled_size, 0), grow_to) WHERE id = ?";
+    CANCELLED_SIZES = "SELECT name, cancelled_size FROM volumes WHERE cancelled_size > size";
     UPDATE_REPLICA = "UPDATE replicas SET in_sync = ?, joined = ?, since = ?, reason = ?, leaving = ?, milestone = ? \
         WHERE volume = ? AND replica = ?";
     UPDATE_REPLICA_PHASE = "UPDATE replicas SET phase = ? WHERE volume = ? AND replica = ?";

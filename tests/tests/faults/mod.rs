@@ -26,6 +26,7 @@ mod migration;
 mod moving;
 mod power;
 mod replicas;
+mod resize;
 mod resync;
 mod rights;
 mod scrub;

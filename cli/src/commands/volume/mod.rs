@@ -68,9 +68,12 @@ pub(crate) enum VolumeVerb {
         /// Its name
         #[arg(add = completion::volumes(), value_parser = parse::existing)]
         name: String,
-        /// Its new size: 20Gi, 1T; not smaller than it is
-        #[arg(value_parser = parse::volume_size)]
-        size: VolumeSize,
+        /// Its new size: 20Gi, 1T; not smaller than it is. Replaces the target of a pending resize
+        #[arg(value_parser = parse::volume_size, required_unless_present = "cancel")]
+        size: Option<VolumeSize>,
+        /// Cancel a pending resize: the volume keeps its size
+        #[arg(long, conflicts_with = "size")]
+        cancel: bool,
     },
     /// Change how many replicas must be in sync for a volume to be written, its limits, its properties, its class
     Set(set::SetArgs),
@@ -158,7 +161,12 @@ pub(crate) async fn run(context: &Context, verb: VolumeVerb) -> Result<(), Failu
             context.out.list(volumes, &none, render::table)
         }
         VolumeVerb::Describe { name } => context.out.object(&client.volume(&name).await?, render::describe),
-        VolumeVerb::Resize { name, size } => resize::resize(context, &name, size).await,
+        VolumeVerb::Resize {
+            name,
+            size: Some(size),
+            ..
+        } => resize::resize(context, &name, size).await,
+        VolumeVerb::Resize { name, size: None, .. } => resize::cancel(context, &name).await,
         VolumeVerb::Set(args) => set::set(context, args).await,
         VolumeVerb::Unclaimed(args) => unclaimed::unclaimed(context, args).await,
         VolumeVerb::Scrub(args) => scrub::scrub(context, args).await,

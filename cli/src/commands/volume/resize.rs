@@ -5,7 +5,7 @@ use stor_api::objects::{Volume, VolumeChange};
 use stor_api::size;
 
 use crate::context::Context;
-use crate::error::Failure;
+use crate::error::{Exit, Failure};
 use crate::parse::VolumeSize;
 use crate::wait::{self, Look};
 
@@ -44,10 +44,25 @@ pub(super) async fn resize(context: &Context, name: &str, wanted: VolumeSize) ->
     })
 }
 
+pub(super) async fn cancel(context: &Context, name: &str) -> Result<(), Failure> {
+    if context.planned(&Wish::CancelResize { name }).await? {
+        return Ok(());
+    }
+    let volume = context.client.cancel_resize(name).await?;
+    context.out.object(&volume, |volume| {
+        let size = size::format(volume.size_bytes);
+        format!("volume {name} has {size}; no resize is pending\n")
+    })
+}
+
 async fn look(client: &Client, name: &str, bytes: u64) -> Result<Look<Volume>, Failure> {
     let volume = client.volume(name).await?;
     if volume.size_bytes >= bytes {
         return Ok(Look::Done(volume));
+    }
+    if volume.growing_to_bytes.is_none_or(|target| target < bytes) {
+        let title = format!("the resize of volume {name} was cancelled or lowered");
+        return Err(Failure::new(Exit::Conflict, title).help("`storctl audit list` shows who changed it"));
     }
     let waits: Vec<&str> = volume
         .replicas

@@ -14,6 +14,7 @@ mod pool;
 mod pool_failure;
 mod recovery;
 mod replica;
+mod resize_cancel;
 mod revocation;
 mod rollback;
 mod scrub;
@@ -304,6 +305,7 @@ impl Apply<'_> {
                 size,
                 pools,
             } => Box::pin(self.resize_volume(name, *expect, *size, pools)),
+            Action::CancelResize { name, expect } => Box::pin(self.cancel_resize(name, *expect)),
             Action::SetLeastInSync { name, expect, least } => {
                 Box::pin(self.set_least_in_sync(name, *expect, *least))
             }

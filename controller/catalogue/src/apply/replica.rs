@@ -7,7 +7,7 @@ use stor_replication::volume_row::{Change, MemberState, Refusal, VolumeRow, deci
 use super::view_change::refused;
 use super::{Apply, Done, Weight, expect_revision};
 use crate::command::{Leaving, Placement};
-use crate::feature_version::{DIFFERENCES_KEPT, REPLACED_IN_ORDER};
+use crate::feature_version::{DIFFERENCES_KEPT, FAULT_RECOVERY, REPLACED_IN_ORDER};
 use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
 use crate::query::integer;
@@ -290,7 +290,15 @@ impl Apply<'_> {
         }
         expect_revision(&object, expect, volume.row.revision)?;
         if size < wanted {
-            return Err(refused(&volume, Refusal::Smaller { size: wanted }).into());
+            let least = if self.level >= FAULT_RECOVERY {
+                volume.row.size
+            } else {
+                wanted
+            };
+            if size < least {
+                return Err(refused(&volume, Refusal::Smaller { size: least }).into());
+            }
+            return self.lower_target(&volume, size).await;
         }
         self.check_quota(volume.wish.tenant.as_deref(), (0, size - wanted), &[])
             .await?;
@@ -351,6 +359,10 @@ impl Apply<'_> {
     pub(super) async fn grow_volume(&mut self, id: VolumeId, size: u64, expect: Option<View>) -> Done {
         let volume = self.need_known(id).await?;
         if volume.row.size >= size {
+            return Ok(Outcome::Unchanged);
+        }
+        // The resize was cancelled or lowered after this was proposed.
+        if self.level >= FAULT_RECOVERY && volume.grow_to.is_none_or(|target| target < size) {
             return Ok(Outcome::Unchanged);
         }
         // Whoever joined since may not have the room yet.

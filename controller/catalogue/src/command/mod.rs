@@ -482,7 +482,7 @@ pub enum Action {
         /// How; `None`: it may hold replicas again.
         leaving: Option<Leaving>,
     },
-    /// A volume is to be larger.
+    /// A volume is to be larger. The size replaces the target of a pending resize.
     ResizeVolume {
         /// Volume.
         name: String,
@@ -492,6 +492,13 @@ pub enum Action {
         size: u64,
         /// What was presumed of the pools of its replicas.
         pools: Vec<Placement>,
+    },
+    /// Cancels a pending resize: the volume keeps its size.
+    CancelResize {
+        /// Volume.
+        name: String,
+        /// Revision.
+        expect: Option<u64>,
     },
     /// How many replicas must be in sync for a volume to be written is another number.
     SetLeastInSync {

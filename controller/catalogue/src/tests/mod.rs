@@ -32,6 +32,7 @@ mod members;
 mod objects;
 mod pool_failure;
 mod replicas;
+mod resize_cancel;
 mod restores;
 mod rollback;
 mod snapshots;

@@ -308,6 +308,13 @@ async fn half_a_copy_goes_and_without_a_whole_one_there_is_no_snapshot() {
 async fn what_is_being_made_of_a_volume_that_grows_is_not_made() {
     let mut c = attached().await;
     assert_eq!(c.run(ask(1, "a", &[1])).await, Ok(Outcome::Created));
+    let resize = Action::ResizeVolume {
+        name: "v1".into(),
+        expect: None,
+        size: 20 * GIB,
+        pools: Vec::new(),
+    };
+    c.run(resize).await.unwrap();
     let grow = Action::GrowVolume {
         volume: id(1),
         size: 20 * GIB,

@@ -71,13 +71,23 @@ async fn grow_to(
     expect: Option<u64>,
     bytes: u64,
 ) -> Result<(Action, Vec<String>)> {
+    let grows = bytes > volume.row.size;
     let action = Action::ResizeVolume {
         name: volume.name.clone(),
         expect,
         size: bytes,
-        pools: room(look, volume, bytes).await?,
+        pools: if grows {
+            room(look, volume, bytes).await?
+        } else {
+            Vec::new()
+        },
     };
-    Ok((action, growth(volume, bytes)))
+    let steps = if grows {
+        growth(volume, bytes)
+    } else {
+        vec![format!("cancel the resize of volume {}", volume.name)]
+    };
+    Ok((action, steps))
 }
 
 fn limit(volume: &row::Volume, expect: Option<u64>, limits: Limits) -> (Action, Vec<String>) {
@@ -142,13 +152,26 @@ async fn room(look: &mut Look, volume: &row::Volume, bytes: u64) -> Result<Vec<P
         };
         let node = nodes.iter().find(|node| node.name == member.node);
         let pool = node.and_then(|node| node.pools.iter().find(|pool| pool.name == place.pool));
+        if let Some(reason) = pool.and_then(|pool| pool.too_large(bytes)) {
+            let title = format!("volume {} can't grow to {}", volume.name, size::format(bytes));
+            let detail = format!("Pool {} on node {}: {reason}.", place.pool, member.node);
+            let remedy = format!(
+                "choose a smaller size, or move the replica to a pool on XFS or LVM thin: storctl replica move {} \
+                 --from {} --pool POOL",
+                volume.name, member.node
+            );
+            return Err(OperationError::NoPlacement(
+                Explanation::boxed(title, detail, remedy),
+                Vec::new(),
+            ));
+        }
         // Of a pool that is away nothing is known but what it was promised.
         let Some((pool, placement::Report::Space { capacity, .. })) = pool.map(|pool| (pool, &pool.report))
         else {
             continue;
         };
         let limit = placement::promise_limit(*capacity, pool.overprovision_milli);
-        if pool.promised.saturating_add(more) > limit {
+        if more > 0 && pool.promised.saturating_add(more) > limit {
             let title = format!("volume {} can't grow to {}", volume.name, size::format(bytes));
             let detail = format!(
                 "In pool {} on node {} {} are promised already, and {} more would pass its limit of {}.",

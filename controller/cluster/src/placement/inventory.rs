@@ -46,6 +46,8 @@ fn pool(row: &row::Pool, tenants: &[Tenant], seen: &Observations) -> Pool {
         |tenant: &&Tenant| !tenant.wish.pools.is_empty() && !tenant.wish.pools.contains(&row.wish.name);
     let heard = seen.node(&row.wish.node);
     let report = heard.and_then(|heard| heard.pool(row));
+    // The limit still holds while the node is offline.
+    let last = seen.last(&row.wish.node).and_then(|heard| heard.pool(row));
     Pool {
         name: row.wish.name.clone(),
         revision: row.revision,
@@ -58,6 +60,7 @@ fn pool(row: &row::Pool, tenants: &[Tenant], seen: &Observations) -> Pool {
         promised: row.promised,
         replicas: row.replicas,
         overprovision_milli: row.wish.overprovision_milli,
+        max_volume: last.map(|report| report.max_volume_bytes).filter(|max| *max > 0),
         report: match report {
             None => Report::None,
             Some(report) if !report.error.is_empty() => Report::Failed(report.error.clone()),

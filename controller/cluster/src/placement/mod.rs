@@ -95,8 +95,22 @@ pub struct Pool {
     pub replicas: u64,
     /// Limit of promised over capacity, in thousandths.
     pub overprovision_milli: u64,
+    /// The largest replica that it can hold, if its node has reported a limit.
+    pub max_volume: Option<u64>,
     /// What its node reports.
     pub report: Report,
+}
+
+impl Pool {
+    /// Why the pool cannot hold a replica of this size, however empty it is.
+    pub fn too_large(&self, size: u64) -> Option<String> {
+        let max = self.max_volume.filter(|max| size > *max)?;
+        // In bytes too: on ext4 the limit is 4 KiB less than 16 TiB.
+        Some(format!(
+            "the pool's file system limits a volume to {} ({max} bytes)",
+            bytes(max)
+        ))
+    }
 }
 
 /// What a node reports of a pool.
@@ -291,6 +305,9 @@ fn admit_pool(wish: &Wish, node: &Node, pool: &Pool) -> Result<(u64, u64), Strin
         if node.properties.get(key).is_none_or(String::is_empty) {
             return Err(format!("the node has no property {key}"));
         }
+    }
+    if let Some(reason) = pool.too_large(wish.size) {
+        return Err(reason);
     }
     if !node.online {
         return Err("the node is not connected".into());

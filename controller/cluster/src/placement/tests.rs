@@ -16,6 +16,7 @@ fn pool(name: &str) -> Pool {
         promised: 0,
         replicas: 0,
         overprovision_milli: 2_000,
+        max_volume: None,
         report: Report::Space {
             capacity: 100 * GIB,
             free: 80 * GIB,
@@ -133,6 +134,16 @@ fn every_rule_names_itself() {
         assert_eq!(reason(&refusal.verdicts, "s1"), *expected);
         assert_eq!((refusal.wanted, refusal.possible), (1, 0));
     }
+}
+
+#[test]
+fn a_pool_takes_no_volume_above_its_size_limit() {
+    let mut nodes = vec![node("s1", &[]), node("s2", &[])];
+    nodes[0].pools[0].max_volume = Some(10 * GIB - 4096);
+    nodes[1].pools[0].max_volume = Some(10 * GIB);
+    let placement = place(&wish(1), &nodes).unwrap();
+    assert_eq!(nodes_of(&placement), ["s2"]);
+    assert!(reason(&placement.verdicts, "s1").contains("limits a volume to"));
 }
 
 #[test]

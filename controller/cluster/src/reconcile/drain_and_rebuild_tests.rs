@@ -140,6 +140,7 @@ pub(super) fn inventory() -> Vec<placement::Node> {
             promised: 0,
             replicas: 0,
             overprovision_milli: 1000,
+            max_volume: None,
             report: placement::Report::Space {
                 capacity: 8192,
                 free: 8192,

@@ -26,6 +26,7 @@ fn node(name: &str, tags: &[&str]) -> placement::Node {
         promised: 0,
         replicas: 0,
         overprovision_milli: 1_000,
+        max_volume: None,
         report: Report::Space {
             capacity: 100 * GIB,
             free: 90 * GIB,

@@ -86,6 +86,7 @@ const NEEDS: [(Role, &[&str]); 2] = [
             "volumes_clone",
             "volumes_create",
             "volumes_delete",
+            "volumes_resize_cancel",
             "volumes_retire",
             "volumes_scrub",
             "volumes_scrub_acknowledge",
@@ -95,7 +96,7 @@ const NEEDS: [(Role, &[&str]); 2] = [
 ];
 
 /// What tenants may do, with what is theirs.
-const TENANTS: [&str; 35] = [
+const TENANTS: [&str; 36] = [
     "attachments_create",
     "attachments_delete",
     "attachments_get",
@@ -127,6 +128,7 @@ const TENANTS: [&str; 35] = [
     "volumes_metrics",
     "volumes_replicas",
     "volumes_replicas_of",
+    "volumes_resize_cancel",
     "volumes_retire",
     "volumes_scrub",
     "volumes_scrub_acknowledge",

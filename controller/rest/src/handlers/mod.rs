@@ -82,6 +82,7 @@ pub(crate) fn documented() -> OpenApiRouter {
             volume_delete::delete,
             volume_update::change
         ))
+        .routes(routes!(volume_update::cancel_resize))
         .routes(routes!(scrubs::start, scrubs::cancel))
         .routes(routes!(scrubs::acknowledge))
         .routes(routes!(volume_delete::retire))

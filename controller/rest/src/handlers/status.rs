@@ -77,7 +77,12 @@ pub(super) async fn status(Extension(ctx): Extension<Context>, _: Params<Nothing
 pub(super) async fn differences(Extension(ctx): Extension<Context>, Params(list): Params<List>) -> Answer {
     let mut look = ctx.look().await?;
     let nodes = load::nodes(look.rows()).await?;
-    let volumes = load::volumes_which(look.rows(), Which::All).await?;
+    let mut volumes = load::volumes_which(look.rows(), Which::All).await?;
+    // A replica may be as large as the target of any resize, including a cancelled one.
+    let cancelled = load::cancelled_sizes(look.rows()).await?;
+    for volume in &mut volumes {
+        volume.grow_to = volume.grow_to.max(cancelled.get(&volume.name).copied());
+    }
     let snapshots = snapshot::snapshots(look.rows(), snapshot::Which::All).await?;
     let found = status::differences(&nodes, &volumes, &snapshots, &look.seen);
     Ok(cut(found, &list, status::place))

@@ -106,6 +106,8 @@ pub enum Wish<'a> {
     },
     /// Change a volume.
     ChangeVolume { name: &'a str, change: &'a VolumeChange },
+    /// Cancel a pending resize.
+    CancelResize { name: &'a str },
     /// Compare all copies of a volume.
     Scrub { volume: &'a str, spec: &'a ScrubSpec },
     /// End that.
@@ -264,6 +266,12 @@ impl Wish<'_> {
                 Method::PATCH,
                 format!("volumes/{}", segment(name)),
                 body(change),
+                false,
+            ),
+            Self::CancelResize { name } => (
+                Method::DELETE,
+                format!("volumes/{}/resize", segment(name)),
+                None,
                 false,
             ),
             Self::Scrub { volume, spec } => (

@@ -176,6 +176,11 @@ impl Client {
         self.send(&Wish::ChangeVolume { name, change }, false).await
     }
 
+    /// Cancels a pending resize; does nothing if there is none.
+    pub async fn cancel_resize(&self, name: &str) -> Result<Volume, Error> {
+        self.send(&Wish::CancelResize { name }, false).await
+    }
+
     /// Begins to compare all copies of a volume; done when [`Volume::scrub`] is not running any more.
     pub async fn scrub(&self, volume: &str, spec: &ScrubSpec) -> Result<Volume, Error> {
         self.send(&Wish::Scrub { volume, spec }, false).await

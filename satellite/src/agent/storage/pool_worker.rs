@@ -55,6 +55,8 @@ pub struct PoolReport {
     pub concluded: Option<Cache>,
     /// Space.
     pub usage: Usage,
+    /// The largest replica that it can hold, if there is a known limit.
+    pub max_volume: Option<u64>,
     /// How snapshots are made.
     pub snapshots: Snapshots,
     /// Why nothing new should come into it; what is in it is served.
@@ -80,6 +82,7 @@ pub type Search = BTreeMap<Key, Result<Superblock, String>>;
 #[derive(Debug, Default)]
 pub struct Keeper {
     pool: Option<Box<dyn Backing>>,
+    max_volume: Option<u64>,
     lvm: Lvm,
     copies: Copies,
     own: OwnSpace,
@@ -154,6 +157,10 @@ impl Keeper {
             {
                 tracing::warn!(pool = %spec.name, %error, "a walk that was cut short may keep what volumes give back");
             }
+            self.max_volume = match pool.room() {
+                Room::Directory(path) => checks::max_volume(&path),
+                Room::Thin(_) => None,
+            };
             tracing::info!(pool = %spec.name, path = %spec.path.display(), finished, "pool opened");
             pool
         };
@@ -215,6 +222,7 @@ impl Keeper {
             cache,
             concluded,
             usage,
+            max_volume: self.max_volume,
             snapshots: pool.snapshots(),
             occupant: pool.occupant(),
             obstacle,

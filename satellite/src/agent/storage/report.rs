@@ -36,6 +36,7 @@ impl Storage {
                         status.storage_failed = report.storage_failed;
                         status.capacity_bytes = report.usage.capacity;
                         status.free_bytes = report.usage.free;
+                        status.max_volume_bytes = report.max_volume.unwrap_or(0);
                         status.metadata_capacity_bytes = report.usage.metadata_capacity;
                         status.metadata_used_bytes = report.usage.metadata_used;
                         status.checked = report.orphans.is_some();
