@@ -408,6 +408,24 @@ pub fn users_of(conn: &mut SqliteConnection, snapshot: SnapshotId) -> Loading<'_
     })
 }
 
+/// By node and pool, how many replicas belong to volumes restored from a snapshot or cloned from its volume.
+pub fn clones_by_pool<'a>(
+    conn: &'a mut SqliteConnection,
+    one: &'a Snapshot,
+) -> Loading<'a, BTreeMap<(String, String), u64>> {
+    Box::pin(async move {
+        let counts: Vec<(String, String, u64)> = sqlx::query_as(sql::CLONES_BY_POOL)
+            .bind(one.id.to_string())
+            .bind(one.volume.to_string())
+            .fetch_all(conn)
+            .await?;
+        Ok(counts
+            .into_iter()
+            .map(|(node, pool, count)| ((node, pool), count))
+            .collect())
+    })
+}
+
 /// The volume a volume was made a copy of.
 pub fn clone_of(conn: &mut SqliteConnection, volume: VolumeId) -> Loading<'_, Option<String>> {
     Box::pin(async move {

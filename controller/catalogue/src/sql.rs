@@ -334,6 +334,12 @@ statements! {
     SOURCES_ON = "SELECT volume, replica, source_snapshot, source_volume, source_replica FROM replicas \
         WHERE node = ? AND phase = 'creating' AND source_snapshot IS NOT NULL";
     SOURCE_USERS = "SELECT COUNT(*) FROM replicas WHERE phase = 'creating' AND source_snapshot = ?";
+    /// Replicas of the volumes that were restored from a snapshot or cloned from its volume, without those that
+    /// are moving away.
+    CLONES_BY_POOL = "SELECT r.node, r.pool, COUNT(*) FROM volumes v JOIN replicas r ON r.volume = v.id \
+        WHERE (v.source = ? OR v.clone_of = ?) AND r.phase <> 'deleting' \
+        AND NOT EXISTS (SELECT 1 FROM replicas n WHERE n.volume = r.volume AND n.replaces = r.replica) \
+        GROUP BY r.node, r.pool";
     SET_SOURCE = "UPDATE replicas SET source_snapshot = ?, source_volume = ?, source_replica = ? \
         WHERE volume = ? AND replica = ?";
     SET_VOLUME_SOURCE = "UPDATE volumes SET source = ? WHERE id = ?";

@@ -61,7 +61,7 @@ fn a_clone_is_made_or_not_there_whoever_dies() -> anyhow::Result<()> {
             if over(cluster, &name, true)? {
                 made += 1;
                 let clone = Volume::of(cluster, &name);
-                clone.wait_in_sync()?;
+                super::elsewhere::settled(&clone)?;
                 clone.copies_are_equal()?;
                 clone.copies_hold(&history)?;
             }

@@ -14,6 +14,7 @@ mod clones;
 mod copies;
 mod copying;
 mod deaths;
+mod elsewhere;
 mod every_step;
 mod files;
 mod restored;

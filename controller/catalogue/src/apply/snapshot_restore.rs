@@ -5,6 +5,7 @@ use stor_replication::ids::{ReplicaId, VolumeId};
 use super::snapshot::object;
 use super::{Apply, Done, Weight};
 use crate::command::Restore;
+use crate::feature_version::FAULT_RECOVERY;
 use crate::load;
 use crate::outcome::{Kind, Object, Outcome, Refused};
 use crate::row::VolumePhase;
@@ -61,12 +62,21 @@ impl Apply<'_> {
         self.check_quota(one.tenant.as_deref(), (1, new.wish.size), &new.placements)
             .await?;
         let stale = |why: String| Refused::PlacementStale { why };
-        if new.wish.size < one.size || restore.copies.iter().all(Option::is_none) {
+        // An older controller ignores the field, and refuses a restore without copies.
+        let transfer = restore.transfer && self.level >= FAULT_RECOVERY && !new.placements.is_empty();
+        if new.wish.size < one.size || !transfer && restore.copies.iter().all(Option::is_none) {
             return Err(stale("it is smaller than the snapshot, or begins as nothing".into()).into());
         }
         let mut planned = Vec::new();
         let replaces = restore.replaces.iter().copied().chain(std::iter::repeat(None));
-        let first = new.placements.iter().zip(&restore.copies).zip(replaces);
+        let copies = if transfer {
+            // The copies are numbered after the snapshot's volume.
+            self.need_known(one.volume).await?;
+            vec![None; new.placements.len()]
+        } else {
+            restore.copies.clone()
+        };
+        let first = new.placements.iter().zip(&copies).zip(replaces);
         for (number, ((placement, of), replaces)) in (0_u32..).zip(first) {
             self.check_placement(new.wish.size, placement).await?;
             if let Some(of) = of {
@@ -87,6 +97,11 @@ impl Apply<'_> {
         if self.dry {
             return Ok(Outcome::Created);
         }
+        if transfer {
+            for plan in &mut planned {
+                plan.of = Some(self.copy_for_restore(&one, plan.node, plan.pool).await?);
+            }
+        }
         let id = new.id.to_string();
         let blank = self.is_blank(one.id).await?;
         self.insert_volume(new, blank).await?;
@@ -102,6 +117,30 @@ impl Apply<'_> {
         self.event(Weight::Info, "volume-created", &object, &message)
             .await?;
         Ok(Outcome::Created)
+    }
+
+    /// The snapshot's copy in a pool, which is requested if there is none. Like any copy in a pool without a
+    /// replica of its volume, it is deleted once no restore needs it.
+    async fn copy_for_restore(&mut self, one: &Snapshot, node: &str, pool: &str) -> Done<ReplicaId> {
+        let usable = |copy: &Copy| copy.is_at(node, pool) && copy.phase != CopyPhase::Deleting;
+        if let Some((replica, _)) = one.copies.iter().find(|(_, copy)| usable(copy)) {
+            return Ok(*replica);
+        }
+        let next: u32 = sqlx::query_scalar(sql::NEXT_REPLICA)
+            .bind(one.volume.to_string())
+            .fetch_one(&mut *self.conn)
+            .await?;
+        let above_copies = one.copies.keys().map(|replica| replica.0.saturating_add(1));
+        let replica = ReplicaId(above_copies.fold(next, u32::max));
+        self.note_number(one.volume, replica).await?;
+        sqlx::query(sql::INSERT_SNAPSHOT_COPY)
+            .bind(one.id.to_string())
+            .bind(replica.0)
+            .bind(node)
+            .bind(pool)
+            .execute(&mut *self.conn)
+            .await?;
+        Ok(replica)
     }
 
     pub(super) async fn insert_planned(

@@ -74,6 +74,10 @@ pub struct Restore {
     /// For each placement, which other one's place it takes when it is in sync. Entries of before there was this have none.
     #[serde(default)]
     pub replaces: Vec<Option<ReplicaId>>,
+    /// The snapshot is first copied to the pool of every placement, and each replica is restored from that copy.
+    /// `copies` is ignored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub transfer: bool,
 }
 
 /// See [`super::Action::RollBack`].

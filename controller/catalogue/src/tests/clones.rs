@@ -62,6 +62,7 @@ fn restore(n: u128, into: u128) -> Action {
         snapshot: snap(n),
         copies: vec![Some(ReplicaId(0)), Some(ReplicaId(1))],
         replaces: Vec::new(),
+        transfer: false,
     })
 }
 

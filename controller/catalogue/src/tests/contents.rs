@@ -120,6 +120,7 @@ fn restore(snapshot: SnapshotId) -> Action {
         snapshot,
         copies: vec![Some(ReplicaId(0))],
         replaces: Vec::new(),
+        transfer: false,
     })
 }
 

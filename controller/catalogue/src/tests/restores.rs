@@ -14,6 +14,7 @@ async fn a_volume_begins_as_a_snapshot() {
             snapshot: id,
             copies,
             replaces: Vec::new(),
+            transfer: false,
         })
     };
     assert!(
@@ -58,6 +59,7 @@ async fn a_volume_of_a_snapshot_leaves_the_copy_it_began_as() {
         snapshot: of(1, 1),
         copies: vec![None, Some(ReplicaId(1))],
         replaces: vec![Some(ReplicaId(1)), None],
+        transfer: false,
     });
     assert_eq!(c.run(restore).await, Ok(Outcome::Created));
     c.run(observed("s2", 3, 1)).await.unwrap();
@@ -86,6 +88,7 @@ async fn a_volume_of_a_snapshot_may_be_larger_and_not_smaller() {
             snapshot: of(1, 1),
             copies: vec![Some(ReplicaId(0)), Some(ReplicaId(1))],
             replaces: Vec::new(),
+            transfer: false,
         })
     };
     assert_eq!(c.run(restore(3, 20 * GIB)).await, Ok(Outcome::Created));
@@ -99,4 +102,60 @@ async fn a_volume_of_a_snapshot_may_be_larger_and_not_smaller() {
         c.run(restore(4, GIB)).await,
         Err(Refused::PlacementStale { .. })
     ));
+}
+
+#[tokio::test]
+async fn a_restore_elsewhere_keeps_a_copy_there_until_its_replica_is_created() {
+    let mut c = with_snapshot().await;
+    c.run(super::fixture::node("s3", NodeKind::Storage))
+        .await
+        .unwrap();
+    c.run(Action::CreatePool(super::fixture::pool_wish("s3")))
+        .await
+        .unwrap();
+    let placement = Placement {
+        node: "s3".into(),
+        pool: "sp01".into(),
+        pool_revision: c.index,
+        promise_limit: u64::MAX,
+    };
+    for n in [3, 4] {
+        let restore = Action::RestoreSnapshot(Restore {
+            new: NewVolume {
+                placements: vec![placement.clone()],
+                ..volume(n)
+            },
+            snapshot: of(1, 1),
+            copies: Vec::new(),
+            replaces: Vec::new(),
+            transfer: true,
+        });
+        assert_eq!(c.run(restore).await, Ok(Outcome::Created));
+    }
+    let sources = snapshot::sources_on(&mut c.conn, "s3").await.unwrap();
+    let sources: Vec<_> = sources.iter().map(|source| source.replica).collect();
+    assert_eq!(sources, [ReplicaId(2); 2], "one copy serves both");
+    let drop_copy = Action::DropCopy {
+        snapshot: of(1, 1),
+        replica: ReplicaId(2),
+    };
+    for n in [3, 4] {
+        assert!(matches!(
+            c.run(drop_copy.clone()).await,
+            Err(Refused::InUse { .. })
+        ));
+        c.run(observed("s3", n, 0)).await.unwrap();
+    }
+    assert_eq!(c.run(drop_copy).await, Ok(Outcome::Changed));
+    let add = Action::PlaceReplica {
+        volume: super::fixture::id(1),
+        placement,
+        replaces: None,
+    };
+    c.run(add).await.unwrap();
+    let replicas = c.volume("v1").await.row.replicas;
+    assert!(
+        replicas.contains_key(&ReplicaId(3)),
+        "the copy's number is not reused"
+    );
 }

@@ -366,6 +366,7 @@ async fn the_audit_log_names_what_a_change_is_about() {
         snapshot: of(1, 1),
         copies: Vec::new(),
         replaces: Vec::new(),
+        transfer: false,
     };
     for (action, expected) in [
         (ask(2, "b", &[1, 2]), "create-snapshots v1@b v2@b".to_owned()),

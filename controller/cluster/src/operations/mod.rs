@@ -10,6 +10,7 @@ pub mod lookup;
 mod placing;
 pub mod replicas;
 pub mod restore;
+mod restore_targets;
 pub mod volume_create;
 pub mod volume_update;
 

@@ -3,13 +3,15 @@
 use stor_api::objects::RestoreSpec;
 use stor_api::{name, size};
 use stor_catalogue::command::{CloneWish, NewVolume, Placement, Restore, VolumeWish};
-use stor_catalogue::snapshot::{Copy, CopyPhase, Snapshot};
+use stor_catalogue::feature_version::FAULT_RECOVERY;
+use stor_catalogue::snapshot::{self, Copy, CopyPhase, Snapshot};
 use stor_catalogue::{Action, load};
 use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
 use uuid::Uuid;
 
 use super::lookup::{class_of, need_snapshot};
 use super::placing::{inventory, no_placement, retry_if_nodes_may_connect};
+use super::restore_targets::{is_readable, targets};
 use super::volume_create::{checked, min_in_sync};
 use super::{Done, MAX_ATTEMPTS, OperationError, Options, Result, Running, contended, plan, propose_placed};
 use crate::cluster::{Context, Look};
@@ -117,6 +119,7 @@ async fn draft(look: &mut Look, row: &Snapshot, spec: &RestoreSpec) -> Result<Re
         snapshot: row.id,
         copies: Vec::new(),
         replaces: Vec::new(),
+        transfer: false,
     };
     let ready = row
         .copies
@@ -132,11 +135,23 @@ async fn draft(look: &mut Look, row: &Snapshot, spec: &RestoreSpec) -> Result<Re
     if spec.replicas.is_none() && class.is_none() {
         wish.replicas = kept(look, row).await?.unwrap_or(copies.len());
     }
+    wish.clones = snapshot::clones_by_pool(look.rows(), row).await?;
     let nodes = inventory(look).await?;
-    let begun = placement::begin(&wish, &copies, &nodes).map_err(|refusal| {
+    let may_transfer = load::level(look.rows()).await? >= FAULT_RECOVERY && is_readable(row, &look.seen);
+    let local = placement::begin(&wish, &copies, &targets(&nodes, row, &look.seen, false));
+    restore.transfer = local.is_err() && may_transfer;
+    let found = if restore.transfer {
+        placement::begin_by_transfer(&wish, &targets(&nodes, row, &look.seen, true))
+    } else {
+        local
+    };
+    let begun = found.map_err(|refusal| {
         let title = format!("volume {} can't be made of snapshot {}", spec.name, row.title());
-        let remedy =
-            "bring back a node that has a copy of the snapshot, make room there, or ask for fewer replicas";
+        let remedy = if may_transfer {
+            "add or bring back a node or pool that satisfies the rules, free some space, or ask for fewer replicas"
+        } else {
+            "bring back a node that has a copy of the snapshot, make room there, or ask for fewer replicas"
+        };
         no_placement(look, title, remedy, refusal.verdicts)
     })?;
     restore.new.min_in_sync = min_in_sync(spec.min_in_sync, wish.replicas)?;

@@ -7,7 +7,7 @@ use stor_catalogue::snapshot::Copy;
 use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::MAX_REPLICAS;
 
-use super::{Node, Place, Refusal, Verdict, Wish, place};
+use super::{Node, Place, Refusal, Verdict, Wish, clone_spread, place};
 
 /// The n-th of its first replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,7 +35,7 @@ pub fn begin(wish: &Wish, copies: &[(ReplicaId, &Copy)], nodes: &[Node]) -> Resu
         copies: usable.iter().map(at).collect(),
         ..wish.clone()
     };
-    let places = place(&wish, nodes)?.places;
+    let places = clone_spread::place(&wish, nodes)?.places;
     let held: BTreeSet<String> = places.iter().map(|place| place.node.clone()).collect();
     let first = |place: Place| Begin {
         of: usable
@@ -87,6 +87,18 @@ pub fn begin(wish: &Wish, copies: &[(ReplicaId, &Copy)], nodes: &[Node]) -> Resu
         });
     }
     Ok(begun)
+}
+
+/// Places the first replicas of a volume when no pool that has the snapshot can take one. The snapshot is copied to
+/// their pools first.
+pub fn begin_by_transfer(wish: &Wish, nodes: &[Node]) -> Result<Vec<Begin>, Refusal> {
+    let places = clone_spread::place(wish, nodes)?.places;
+    let first = |place| Begin {
+        place,
+        of: None,
+        replaces: None,
+    };
+    Ok(places.into_iter().map(first).collect())
 }
 
 /// A replica beside a copy, in its pool, whatever the rules say.

@@ -95,5 +95,7 @@ pub fn wish(wish: &VolumeWish, class: Option<&ClassWish>) -> Wish {
         together: from_class(&wish.together, |class| &class.together),
         near: BTreeMap::new(),
         copies: BTreeSet::new(),
+        clones: BTreeMap::new(),
+        avoid: BTreeSet::new(),
     }
 }

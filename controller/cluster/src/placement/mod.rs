@@ -6,6 +6,7 @@
 
 mod add_replica;
 mod class_change;
+mod clone_spread;
 pub mod evacuation;
 pub mod failed_pools;
 mod from_snapshot;
@@ -18,7 +19,7 @@ mod tests;
 
 pub use add_replica::{Asked, further, placed, take};
 pub use class_change::{Step, follow, stand_in};
-pub use from_snapshot::{Begin, begin};
+pub use from_snapshot::{Begin, begin, begin_by_transfer};
 pub use inventory::{DEFAULT_REPLICAS, nodes, wish};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,9 @@ use ranking::{Candidate, choose, why_not};
 
 /// No new replica goes to a pool fuller than this, in percent of its capacity.
 pub const FULL_PERCENT: u64 = 95;
+
+/// From this fill level on, in percent, clones and rebalancing prefer other pools. The first health warning is here.
+const HIGH_PERCENT: u64 = 80;
 
 /// Pools whose use differs by less than such a step of their capacity, in percent, count as equally full: what is in them
 /// changes all the time, and replicas are to be spread.
@@ -56,6 +60,10 @@ pub struct Wish {
     pub near: BTreeMap<String, String>,
     /// Nodes and pools that have its data already, and are preferred.
     pub copies: BTreeSet<(String, String)>,
+    /// By node and pool, the replicas of earlier clones of the same image.
+    pub clones: BTreeMap<(String, String), u64>,
+    /// Nodes and pools that are chosen last.
+    pub avoid: BTreeSet<(String, String)>,
 }
 
 /// Why a pool is not for a volume whose tenant it is closed to.
@@ -274,6 +282,7 @@ fn admit_node<'a>(
                 node,
                 pool,
                 copied: wish.copies.contains(&(node.name.clone(), pool.name.clone())),
+                avoided: wish.avoid.contains(&(node.name.clone(), pool.name.clone())),
                 limit,
                 fill: percent / STEP_PERCENT,
             }),

@@ -10,6 +10,8 @@ pub(super) struct Candidate<'a> {
     pub(super) pool: &'a Pool,
     /// It has the data already.
     pub(super) copied: bool,
+    /// It is chosen last.
+    pub(super) avoided: bool,
     /// The most that may be promised there.
     pub(super) limit: u64,
     /// How full it is, in steps.
@@ -18,11 +20,11 @@ pub(super) struct Candidate<'a> {
 
 impl Candidate<'_> {
     /// What speaks for others, the most important first.
-    pub(super) fn load(&self) -> (bool, u64, u64) {
-        (!self.copied, self.fill, self.pool.replicas)
+    pub(super) fn load(&self) -> (bool, bool, u64, u64) {
+        (self.avoided, !self.copied, self.fill, self.pool.replicas)
     }
 
-    fn property(&self, key: Option<&String>) -> &str {
+    pub(super) fn property(&self, key: Option<&String>) -> &str {
         key.and_then(|key| self.node.properties.get(key))
             .map_or("", String::as_str)
     }

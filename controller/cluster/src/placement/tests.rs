@@ -354,3 +354,59 @@ fn what_can_be_reached_stays() {
         assert_eq!(follow(&volume, &class, &nodes), Ok(vec![Step::Leave(gone)]));
     }
 }
+
+/// The nodes on which a clone of a snapshot on s1 and s2 ends up, and whether it starts from a local copy.
+fn clone_on(wish: &Wish, nodes: &[Node]) -> (Vec<String>, bool) {
+    let copies = ["s1", "s2"].map(|node| Copy {
+        node: node.into(),
+        pool: "sp01".into(),
+        phase: CopyPhase::Ready,
+    });
+    let copies = [(ReplicaId(0), &copies[0]), (ReplicaId(1), &copies[1])];
+    let begun = begin(wish, &copies, nodes).unwrap();
+    let stay = begun.iter().take(wish.replicas);
+    let stay = stay.map(|one| one.place.node.clone()).collect();
+    (stay, begun.iter().any(|one| one.of.is_some()))
+}
+
+#[test]
+fn clones_stay_local_at_first_and_then_spread() {
+    let nodes = ["s1", "s2", "s3", "s4"].map(|name| node(name, &[]));
+    let mut wish = wish(2);
+    for count in 0..40 {
+        let (on, instant) = clone_on(&wish, &nodes);
+        assert!(instant);
+        assert!(count >= 4 || on == ["s1", "s2"], "clone {count} is on {on:?}");
+        for node in on {
+            *wish.clones.entry((node, "sp01".into())).or_default() += 1;
+        }
+    }
+    assert_eq!(wish.clones.values().collect::<Vec<_>>(), [&22, &22, &18, &18]);
+}
+
+#[test]
+fn a_clone_leaves_a_nearly_full_pool_only_for_an_emptier_one() {
+    let mut nodes = ["s1", "s2", "s3"].map(|name| node(name, &[]));
+    let nearly_full = Report::Space {
+        capacity: 100 * GIB,
+        free: 20 * GIB,
+    };
+    nodes[0].pools[0].report = nearly_full.clone();
+    assert_eq!(clone_on(&wish(2), &nodes).0, ["s2", "s3"]);
+    for node in &mut nodes {
+        node.pools[0].report = nearly_full.clone();
+    }
+    assert_eq!(clone_on(&wish(2), &nodes).0, ["s1", "s2"]);
+}
+
+#[test]
+fn clones_that_stay_together_do_not_leave_their_zone() {
+    let zones = [("s1", "a"), ("s2", "a"), ("s3", "a"), ("s4", "b"), ("s5", "b")];
+    let nodes = zones.map(|(name, zone)| node(name, &[("zone", zone)]));
+    let wish = Wish {
+        together: Some("zone".into()),
+        clones: ["s1", "s2"].map(|node| ((node.into(), "sp01".into()), 9)).into(),
+        ..wish(2)
+    };
+    assert_eq!(clone_on(&wish, &nodes).0, ["s3", "s1"]);
+}

@@ -209,7 +209,16 @@ async fn even_out(cluster: &Cluster) -> Result<Vec<Action>, Trouble> {
         return Ok(Vec::new());
     }
     let volumes = load::volumes(look.rows(), &ids.into_iter().collect::<Vec<_>>()).await?;
-    let mut actions = snapshots::even_out(&uneven, &volumes, &look.seen);
+    let mut actions = Vec::new();
+    for action in snapshots::even_out(&uneven, &volumes, &look.seen) {
+        // A restore may still need the copy.
+        if let Action::DropCopy { snapshot, .. } = &action
+            && snapshot::users_of(look.rows(), *snapshot).await? > 0
+        {
+            continue;
+        }
+        actions.push(action);
+    }
     actions.truncate(BATCH);
     Ok(actions)
 }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::inventory::{Known, KnownChange, KnownError, KnownPool};
 use crate::desired::snapshots::{CopyKey, CopyWish};
-use crate::desired::{Desired, Wish};
+use crate::desired::{Desired, WantedReplica, Wish};
 use crate::pool::backing::Room;
 use crate::pool::lvm::command::Lvm;
 use crate::pool::orphans::Wanted;
@@ -286,6 +286,7 @@ impl Storage {
             .iter()
             .filter(|(_, replica)| replica.pool == pool)
             .filter_map(|(key, replica)| match replica.wish {
+                Wish::Make { .. } if self.awaited_source(replica).is_some() => None,
                 Wish::Make { .. } if !self.known.was_made(key.0, key.1) => Some((*key, Work::Make)),
                 Wish::Serve | Wish::Make { .. } => Some((*key, Work::Prepare)),
                 // Not before the server has let go of the files.
@@ -297,6 +298,13 @@ impl Storage {
                 Wish::Delete => Some((*key, Work::Delete)),
             })
             .collect()
+    }
+
+    /// The snapshot replica that a new replica is restored from, and its size, while it is still being fetched.
+    fn awaited_source(&self, replica: &WantedReplica) -> Option<(CopyKey, u64)> {
+        let source = replica.source?;
+        let key = (source.volume, source.snapshot, source.replica);
+        Some((key, self.desired.copies.get(&key)?.recopy.as_ref()?.size))
     }
 
     /// What is to be done about copies for snapshots in a pool. One that the server may still write to is not removed, nor

@@ -181,6 +181,18 @@ impl Storage {
             }
             status.beyond_help = matches!(report.state, ReplicaState::Damaged(_) | ReplicaState::Missing);
         }
+        if let Some((source, size)) = self.awaited_source(wanted) {
+            match self.recopies.stage(&source) {
+                Stage::Waiting(why) if !why.is_empty() => {
+                    status.state = Told::Failed.into();
+                    status.error = format!("its snapshot cannot be fetched yet: {why}");
+                    return Some(status);
+                }
+                Stage::Waiting(_) => status.total_bytes = size,
+                Stage::Running(done) => (status.done_bytes, status.total_bytes) = (done, size),
+                Stage::Done => (status.done_bytes, status.total_bytes) = (size, size),
+            }
+        }
         let looked = self.pools.get(&wanted.pool).and_then(|slot| slot.last.as_ref());
         let work = looked.and_then(|looked| looked.as_ref().ok()?.replicas.get(&key)?.as_ref().ok());
         status.allocated_bytes = work.map_or(0, |work| work.allocated);

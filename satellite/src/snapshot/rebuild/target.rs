@@ -14,7 +14,7 @@ use stor_replication::snapshot_rebuild::{Digest, Target};
 use crate::desired::snapshots::CopyKey;
 use crate::failpoint;
 use crate::pool::backing::Room;
-use crate::pool::file::replica_files;
+use crate::pool::file::replica_files::{self, ReplicaFiles};
 use crate::pool::lvm::thin_volumes::{Part, ThinRoom};
 use crate::snapshot::create;
 use crate::snapshot::reader::Content;
@@ -130,6 +130,11 @@ impl NewCopy {
             let path = path.display().to_string();
             move |error: io::Error| format!("cannot {doing} {path}: {error}")
         };
+        if let Room::Directory(pool) = &self.room {
+            // For a restore, the pool may hold nothing else of the snapshot's volume.
+            let files = ReplicaFiles::of(pool, self.key.0, self.key.2);
+            files.prepare().map_err(|error| error.to_string())?;
+        }
         let space = file::space(directory).map_err(told("look at the space of", directory))?;
         if space.available < space.total / RESERVE {
             return Err(format!("less than 1/{RESERVE} of the pool is free"));

@@ -1,0 +1,109 @@
+//! Restores and clones that do not stay in the pools of their snapshot.
+
+use std::fs::{self, File};
+
+use anyhow::ensure;
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use stor_api::objects::{PoolState, Volume as Shown};
+use stor_tests::cluster::{CLIENT, Cluster};
+use stor_tests::history::History;
+use stor_tests::volume::Volume;
+use stor_tests::{reflink, wait};
+
+use super::copies::make;
+
+fn storctl(cluster: &Cluster, line: &str) -> anyhow::Result<()> {
+    let (status, said, complained) = cluster.storctl(&line.split(' ').collect::<Vec<_>>())?;
+    ensure!(status == 0, "{line}: {said}{complained}");
+    Ok(())
+}
+
+/// Waits until no replica of the volume is moving.
+pub(super) fn settled(volume: &Volume<'_>) -> anyhow::Result<Shown> {
+    wait::that(
+        wait::LONG,
+        &format!("no replica of {} moves", volume.name),
+        || {
+            let shown = volume.wait_in_sync()?;
+            let moves = shown
+                .replicas
+                .iter()
+                .any(|one| one.leaving || one.replaces.is_some());
+            Ok(if moves {
+                Err(format!("{:?}", shown.replicas))
+            } else {
+                Ok(shown)
+            })
+        },
+    )
+}
+
+fn holds(volume: &Volume<'_>, history: &History) -> anyhow::Result<()> {
+    volume.holds(&volume.attach_socket()?, &mut history.clone())?;
+    volume.detach(CLIENT)
+}
+
+#[test]
+fn clones_of_one_image_spread_over_the_cluster() -> anyhow::Result<()> {
+    super::with("clones_of_one_image_spread_over_the_cluster", |cluster| {
+        let history = Volume::create(cluster, "gold", 16 << 20, &["s1"])?.fill_and_detach(256)?;
+        make(cluster, "gold", "v1")?;
+        let mut nodes = Vec::new();
+        for name in ["vm1", "vm2", "vm3", "vm4", "vm5", "vm6"] {
+            storctl(cluster, &format!("volume create {name} --from-snapshot gold@v1"))?;
+            let clone = Volume::of(cluster, name);
+            nodes.extend(settled(&clone)?.replicas.into_iter().map(|one| one.node));
+            clone.copies_hold(&history)?;
+        }
+        ensure!(nodes == ["s1", "s1", "s1", "s1", "s2", "s3"], "{nodes:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_snapshot_in_a_full_pool_is_restored_on_other_nodes() -> anyhow::Result<()> {
+    super::with(
+        "a_snapshot_in_a_full_pool_is_restored_on_other_nodes",
+        |cluster| {
+            let small = cluster.scratch().join("small");
+            fs::create_dir(&small)?;
+            reflink::XFS.mount_of(&small, 320 << 20)?;
+            storctl(
+                cluster,
+                &format!("pool create small --node s1 --dir {}", small.display()),
+            )?;
+            storctl(cluster, "volume create gold 16Mi --pool small --replicas 1")?;
+            let history = Volume::of(cluster, "gold").fill_and_detach(256)?;
+            make(cluster, "gold", "v1")?;
+            let space = statvfs(&small)?;
+            let filler = File::create(small.join("filler"))?;
+            fallocate(
+                &filler,
+                FallocateFlags::empty(),
+                0,
+                space.f_bavail * space.f_frsize - (4 << 20),
+            )?;
+            wait::until(wait::LONG, "the pool is full", || {
+                let pool = cluster.run(cluster.client().pool("small", "s1"))?;
+                Ok(pool.state == PoolState::Failed || pool.free_bytes < 8 << 20)
+            })?;
+            // The other pool of s1 is no candidate, so the data has to cross the network.
+            storctl(cluster, "pool delete sp01 --node s1 --yes")?;
+
+            storctl(
+                cluster,
+                "volume create late 32Mi --from-snapshot gold@v1 --replicas 2",
+            )?;
+            let late = Volume::of(cluster, "late");
+            let nodes: Vec<String> = settled(&late)?.replicas.into_iter().map(|one| one.node).collect();
+            ensure!(nodes == ["s2", "s3"], "{nodes:?}");
+            wait::until(wait::LONG, "the transferred copies are deleted", || {
+                Ok(cluster.run(cluster.client().snapshot("gold", "v1"))?.copies.len() == 1)
+            })?;
+            late.copies_are_equal()?;
+            holds(&late, &history)?;
+            filler.set_len(0)?;
+            cluster.wait_healthy()
+        },
+    )
+}
