@@ -6,7 +6,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum as _};
 
 use crate::commands::{
-    class, completion, controller, disk, event, node, pool, replica, snapshot, tenant, token, volume,
+    class, completion, controller, disk, event, node, pool, rebalance, replica, snapshot, tenant, token,
+    volume,
 };
 use crate::error::{Exit, Failure};
 use crate::global_options::Global;
@@ -72,6 +73,8 @@ pub(crate) enum Noun {
         #[command(subcommand)]
         verb: replica::ReplicaVerb,
     },
+    /// Even out the pools by moving replicas, for example after a node was added
+    Rebalance(rebalance::RebalanceArgs),
     /// What volumes held at one moment
     Snapshot {
         #[command(subcommand)]
@@ -228,6 +231,9 @@ mod tests {
             "volume resize db1 --cancel",
             "volume set db1 --min-in-sync 1",
             "replica list",
+            "rebalance --dry-run -o json",
+            "rebalance --max-moves 2 --no-wait",
+            "rebalance --cancel",
             "replica list db1 --node s1",
             "replica add db1 --node s3 --pool sp01",
             "replica remove db1 --node s1",

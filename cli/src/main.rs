@@ -64,6 +64,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Noun::Snapshot { verb } => Box::pin(commands::snapshot::run(&Context::new(&global)?, verb)).await,
         Noun::Volume { verb } => Box::pin(commands::volume::run(&Context::new(&global)?, verb)).await,
         Noun::Replica { verb } => Box::pin(commands::replica::run(&Context::new(&global)?, verb)).await,
+        Noun::Rebalance(args) => Box::pin(commands::rebalance::run(&Context::new(&global)?, args)).await,
         Noun::Controller { verb } => Box::pin(commands::controller::run(&Context::new(&global)?, verb)).await,
         Noun::Tenant { verb } => commands::tenant::run(&Context::new(&global)?, verb).await,
         Noun::Token { verb } => commands::token::run(&Context::new(&global)?, verb).await,

@@ -8,6 +8,7 @@ pub(super) mod event;
 pub(super) mod join_token;
 pub(super) mod node;
 pub(super) mod pool;
+pub(super) mod rebalance;
 pub(super) mod replica;
 pub(super) mod snapshot;
 pub(super) mod status;

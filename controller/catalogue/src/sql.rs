@@ -16,6 +16,8 @@ statements! {
     INSERT_CLUSTER = "INSERT INTO cluster (one, id, created) VALUES (1, ?, ?)";
     LEVEL = "SELECT level FROM cluster";
     SET_LEVEL = "UPDATE cluster SET level = ?";
+    REBALANCE = "SELECT rebalance_moves FROM cluster";
+    SET_REBALANCE = "UPDATE cluster SET rebalance_moves = ?";
 
     SIGNERS = "SELECT key, controller, retired FROM signers ORDER BY added, key";
     ADD_SIGNER = "INSERT INTO signers (key, controller, retired, added) VALUES (?, ?, 0, ?) \

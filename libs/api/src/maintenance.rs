@@ -26,3 +26,40 @@ pub struct PoolReplacement {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shown: Vec<String>,
 }
+
+/// How to run a rebalance.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RebalanceSpec {
+    /// How many replicas move at a time, 1 to 16; absent: 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_moves: Option<u32>,
+}
+
+/// The moves that would even out the pools, and whether the cluster is carrying them out.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Rebalance {
+    /// A rebalance is running.
+    pub running: bool,
+    /// Moves that have started, including those of a drain, a rebuild or a user.
+    pub moving: Vec<ReplicaMove>,
+    /// Moves that have not started, in order; at most 1,000. Empty in a balanced cluster.
+    pub planned: Vec<ReplicaMove>,
+}
+
+/// A replica that moves to another pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ReplicaMove {
+    /// Volume.
+    pub volume: String,
+    /// The node that it leaves.
+    pub from_node: String,
+    /// The pool that it leaves.
+    pub from_pool: String,
+    /// The node that it moves to.
+    pub to_node: String,
+    /// The pool that it moves to.
+    pub to_pool: String,
+    /// Bytes to copy, with its snapshots.
+    pub bytes: u64,
+}

@@ -25,6 +25,7 @@ mod members;
 mod migration;
 mod moving;
 mod power;
+mod rebalance;
 mod replicas;
 mod resize;
 mod resync;

@@ -12,6 +12,7 @@ mod multi_attach;
 mod node;
 mod pool;
 mod pool_failure;
+mod rebalance;
 mod recovery;
 mod replica;
 mod resize_cancel;
@@ -298,6 +299,8 @@ impl Apply<'_> {
                 replaces,
             } => Box::pin(self.place_replica(*volume, placement, *replaces)),
             Action::LeaveReplica { volume, replica } => Box::pin(self.leave_replica(*volume, *replica)),
+            Action::StartRebalance { max_moves } => Box::pin(self.start_rebalance(*max_moves)),
+            Action::EndRebalance { finished } => Box::pin(self.end_rebalance(*finished)),
             Action::EmptyNode { name, leaving } => Box::pin(self.empty_node(name, *leaving)),
             Action::ResizeVolume {
                 name,

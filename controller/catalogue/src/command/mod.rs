@@ -475,6 +475,16 @@ pub enum Action {
         /// Replica.
         replica: ReplicaId,
     },
+    /// Starts a rebalance, or changes its limit.
+    StartRebalance {
+        /// How many replicas may move at a time.
+        max_moves: u32,
+    },
+    /// Ends the rebalance. Moves that have started are completed.
+    EndRebalance {
+        /// No move is left; otherwise it was cancelled.
+        finished: bool,
+    },
     /// Empties a node, or takes that back.
     EmptyNode {
         /// Node.

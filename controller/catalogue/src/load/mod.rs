@@ -52,6 +52,14 @@ pub fn level(conn: &mut SqliteConnection) -> Loading<'_, u32> {
     })
 }
 
+/// While a rebalance runs, how many replicas it may move at a time.
+pub fn rebalance(conn: &mut SqliteConnection) -> Loading<'_, Option<u32>> {
+    Box::pin(async move {
+        let moves: Option<Option<u32>> = sqlx::query_scalar(sql::REBALANCE).fetch_optional(conn).await?;
+        Ok(moves.flatten())
+    })
+}
+
 /// The keys of all controllers, oldest first.
 pub fn signers(conn: &mut SqliteConnection) -> Loading<'_, Vec<Signer>> {
     Box::pin(async move { sqlx::query_as(sql::SIGNERS).fetch_all(conn).await })

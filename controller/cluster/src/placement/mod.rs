@@ -12,6 +12,7 @@ pub mod failed_pools;
 mod from_snapshot;
 mod inventory;
 mod ranking;
+pub mod rebalance;
 mod shared_filesystem;
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ mod multi_attach;
 mod node_reports;
 mod offline_resync;
 mod pending_changes;
+mod rebalance;
 mod recovery;
 mod repair_events;
 mod scrubs;
@@ -43,6 +44,7 @@ use crate::policy::Policy;
 use clones::Clones;
 pub use drain_and_rebuild::{failures, plan_emptying};
 use offline_resync::Healing;
+pub use rebalance::plan_rebalance;
 use repair_events::Mended;
 use snapshots::Batches;
 
@@ -54,7 +56,7 @@ const GATHER: Duration = Duration::from_millis(2);
 const FUTILE: Duration = Duration::from_millis(100);
 /// Proposals of one pass; the rest comes with the next.
 const BATCH: usize = 256;
-/// Between looks at which snapshots lack copies: that goes through all there are.
+/// Between looks at which snapshots lack copies, and at the rebalance: each goes through all there are.
 const EVEN_OUT: Duration = Duration::from_secs(1);
 
 /// Runs as long as the Raft node does; works while it leads.
@@ -104,6 +106,10 @@ async fn lead(cluster: &Cluster, leadership: &mut watch::Receiver<Leadership>) {
             match even_out(cluster).await {
                 Ok(actions) => drop(propose(cluster, actions).await),
                 Err(error) => tracing::error!(error = %error, "looking for copies of snapshots failed"),
+            }
+            match rebalance::tend(cluster).await {
+                Ok(actions) => drop(propose(cluster, actions).await),
+                Err(error) => tracing::error!(error = %error, "planning the rebalance failed"),
             }
         }
         let ended = tokio::select! {

@@ -16,6 +16,7 @@ mod pool_backing;
 mod pool_replace;
 mod pools;
 mod probes;
+mod rebalance;
 mod recovery;
 mod replicas;
 mod rollback;
@@ -74,6 +75,7 @@ pub(crate) fn documented() -> OpenApiRouter {
         .routes(routes!(pools::list, pools::create))
         .routes(routes!(pools::get, pools::set, pools::delete))
         .routes(routes!(pool_replace::replace))
+        .routes(routes!(rebalance::get, rebalance::start, rebalance::cancel))
         .routes(routes!(classes::list, classes::create))
         .routes(routes!(classes::get, classes::delete))
         .routes(routes!(volumes::list, volumes::create))

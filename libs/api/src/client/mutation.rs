@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use reqwest::Method;
 use serde::Serialize;
 
-use crate::maintenance::PoolReplacement;
+use crate::maintenance::{PoolReplacement, RebalanceSpec};
 use crate::objects::{
     AttachmentSpec, ClassSpec, JoinTokenSpec, NodeChange, NodeSpec, OrphanRemoval, PoolChange, PoolSpec,
     ReplicaSpec, RestoreSpec, ScrubSpec, SnapshotsSpec, TenantChange, TenantSpec, TokenSpec, VolumeAdoption,
@@ -122,6 +122,10 @@ pub enum Wish<'a> {
         replica: u32,
         force: bool,
     },
+    /// Even out the pools.
+    Rebalance(&'a RebalanceSpec),
+    /// Stop that.
+    CancelRebalance,
     /// Empty a node.
     DrainNode { name: &'a str },
     /// Let a node hold replicas again.
@@ -306,6 +310,8 @@ impl Wish<'_> {
                 let path = format!("volumes/{}/replicas/{replica}", segment(volume));
                 (Method::DELETE, path, None, *force)
             }
+            Self::Rebalance(spec) => (Method::POST, "rebalance".to_owned(), body(spec), false),
+            Self::CancelRebalance => (Method::DELETE, "rebalance".to_owned(), None, false),
             Self::DrainNode { name } => (
                 Method::POST,
                 format!("nodes/{}/drain", segment(name)),

@@ -1,6 +1,7 @@
 //! What can be asked of the cluster.
 
 use super::{Client, Error, EventStream, Filter, MAX_PAGES, mutation};
+use crate::maintenance::Rebalance;
 use crate::objects::{
     Audited, Authority, CatalogueInfo, Check, Class, Controller, Disk, Event, Mount, Node, Orphan, Page,
     Pool, Replica, Snapshot, SnapshotBlocks, Status, Tenant, Token, Tombstone, Volume,
@@ -10,6 +11,11 @@ impl Client {
     /// The cluster on one screen.
     pub async fn status(&self) -> Result<Status, Error> {
         self.get("/api/v1/status").await
+    }
+
+    /// The moves that would even out the pools, and whether a rebalance is running.
+    pub async fn rebalance(&self) -> Result<Rebalance, Error> {
+        self.get("/api/v1/rebalance").await
     }
 
     /// The catalogue as the leader has it.

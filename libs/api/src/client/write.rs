@@ -1,7 +1,7 @@
 //! What can be changed. Each call sends a [`Wish`].
 
 use super::{Client, Error, Wish};
-use crate::maintenance::PoolReplacement;
+use crate::maintenance::{PoolReplacement, Rebalance, RebalanceSpec};
 use crate::objects::{
     Attachment, AttachmentSpec, Class, ClassSpec, JoinToken, JoinTokenSpec, NewToken, Node, NodeChange,
     NodeSpec, OrphanRemoval, Page, Plan, Pool, PoolChange, PoolSpec, ReplicaSpec, RestoreSpec, ScrubSpec,
@@ -209,6 +209,16 @@ impl Client {
             force,
         };
         self.send_delete(&wish).await
+    }
+
+    /// Starts to even out the pools; done when [`Client::rebalance`] is not running any more.
+    pub async fn start_rebalance(&self, spec: &RebalanceSpec) -> Result<Rebalance, Error> {
+        self.send(&Wish::Rebalance(spec), false).await
+    }
+
+    /// Stops the rebalance; moves that have started are completed.
+    pub async fn cancel_rebalance(&self) -> Result<Rebalance, Error> {
+        self.send(&Wish::CancelRebalance, false).await
     }
 
     /// Empties a node; done when no volume has a replica there.

@@ -1,0 +1,151 @@
+//! How loaded a pool is, and whether a move improves that.
+
+use std::collections::BTreeMap;
+
+use stor_catalogue::row::Volume;
+use stor_replication::ids::ReplicaId;
+
+use crate::observed::Observations;
+use crate::placement::{FULL_PERCENT, HIGH_PERCENT, Node, Report};
+
+/// A replica weighs at least its size divided by this, the default over-provisioning limit. Thin volumes that are
+/// still empty are spread too.
+const MIN_WEIGHT_DIVISOR: u64 = 20;
+/// Two pools are even if their loads differ by no more than this, in percent of the lower one.
+const TOLERANCE_PERCENT: u128 = 10;
+/// A replica with less data frees nothing worth moving out of a nearly full pool.
+const MIN_RELIEF: u64 = 1 << 20;
+
+/// What one replica of a volume adds to a pool.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Footprint {
+    /// Allocated bytes, with those of its snapshots.
+    pub(super) bytes: u64,
+    /// Its part of the pool's load.
+    pub(super) weight: u64,
+}
+
+/// One for each volume, by its largest replica, so that a move does not change it.
+pub(super) fn footprints(volumes: &[Volume], seen: &Observations) -> Vec<Footprint> {
+    let mut snapshots: BTreeMap<(&str, &str), u64> = BTreeMap::new();
+    for (node, heard) in seen.nodes() {
+        for copy in heard.copies.values() {
+            *snapshots.entry((node, &copy.volume_id)).or_default() += copy.own_bytes;
+        }
+    }
+    let footprint = |volume: &Volume| {
+        let id = volume.row.volume.to_string();
+        let each = volume.row.replicas.iter().filter_map(|(replica, member)| {
+            let report = seen.replica(&member.node, volume.row.volume, *replica)?;
+            let snapshots = snapshots.get(&(member.node.as_str(), id.as_str()));
+            Some(report.allocated_bytes + snapshots.copied().unwrap_or(0))
+        });
+        let bytes = each.max().unwrap_or(0);
+        Footprint {
+            bytes,
+            weight: bytes.max(volume.row.size / MIN_WEIGHT_DIVISOR),
+        }
+    };
+    volumes.iter().map(footprint).collect()
+}
+
+/// A pool that takes part in the rebalance.
+#[derive(Debug)]
+pub(super) struct Load {
+    /// Node and pool.
+    pub(super) location: (String, String),
+    /// The weight of its replicas.
+    pub(super) weight: u64,
+    /// Bytes in use on its file system, by Stor or not.
+    pub(super) used: u64,
+    /// Its replicas that may move: the index of the volume, and the replica.
+    pub(super) movable: Vec<(usize, ReplicaId)>,
+    capacity: u64,
+    tags: Vec<String>,
+    filesystem: String,
+}
+
+/// The working pools of connected nodes that are not being emptied, without any replicas yet. A full pool works.
+pub(super) fn loads(nodes: &[Node], seen: &Observations) -> Vec<Load> {
+    let mut loads = Vec::new();
+    for node in nodes.iter().filter(|node| node.barred.is_none()) {
+        for pool in node.pools.iter().filter(|pool| pool.report != Report::None) {
+            let report = seen
+                .node(&node.name)
+                .and_then(|heard| heard.pools.get(&pool.name));
+            let Some(report) = report.filter(|report| report.capacity_bytes > 0 && !report.storage_failed)
+            else {
+                continue;
+            };
+            loads.push(Load {
+                location: (node.name.clone(), pool.name.clone()),
+                weight: 0,
+                used: report.capacity_bytes.saturating_sub(report.free_bytes),
+                movable: Vec::new(),
+                capacity: report.capacity_bytes,
+                tags: pool.tags.clone(),
+                filesystem: report.filesystem.clone(),
+            });
+        }
+    }
+    loads
+}
+
+impl Load {
+    /// Weight over capacity, in fixed point.
+    pub(super) fn level(&self) -> u128 {
+        self.level_at(self.weight)
+    }
+
+    fn level_at(&self, weight: u64) -> u128 {
+        (u128::from(weight) << 48) / u128::from(self.capacity)
+    }
+
+    fn percent_at(&self, used: u64) -> u64 {
+        u64::try_from(u128::from(used) * 100 / u128::from(self.capacity)).unwrap_or(u64::MAX)
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        self.percent_at(self.used) >= HIGH_PERCENT
+    }
+
+    fn exceeds(&self, other: &Self) -> bool {
+        self.level() * 100 > other.level() * (100 + TOLERANCE_PERCENT)
+    }
+
+    fn shares_space_with(&self, other: &Self) -> bool {
+        !self.filesystem.is_empty() && self.filesystem == other.filesystem
+    }
+
+    /// Whether any move to `target` is worth considering. A replica stays on its kind of storage: a pool with the
+    /// same name or the same tags.
+    pub(super) fn may_give_to(&self, target: &Self) -> bool {
+        let alike = self.location.1 == target.location.1 || self.tags == target.tags;
+        alike && (self.exceeds(target) || self.is_nearly_full() && !target.is_nearly_full())
+    }
+
+    /// Whether moving a replica to `target` improves the balance, or relieves a nearly full pool.
+    pub(super) fn gains(&self, target: &Self, replica: &Footprint) -> bool {
+        let after = target.percent_at(target.used + replica.bytes);
+        let shared = self.shares_space_with(target);
+        if after >= FULL_PERCENT {
+            return false;
+        }
+        if after < HIGH_PERCENT && !shared && self.is_nearly_full() && replica.bytes >= MIN_RELIEF {
+            return true;
+        }
+        let has_space = after < HIGH_PERCENT || shared || after < self.percent_at(self.used);
+        let peak = target.level_at(target.weight + replica.weight + replica.weight / 2);
+        has_space && self.exceeds(target) && peak <= self.level()
+    }
+
+    /// Accounts for a replica that moves to `target`.
+    pub(super) fn give(&mut self, target: &mut Self, replica: &Footprint) {
+        self.weight = self.weight.saturating_sub(replica.weight);
+        target.weight += replica.weight;
+        if !self.shares_space_with(target) {
+            self.used = self.used.saturating_sub(replica.bytes);
+            target.used += replica.bytes;
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The running rebalance: starts the planned moves, a limited number at a time, and ends it when none is left.
+
+use std::collections::BTreeSet;
+
+use stor_catalogue::Action;
+use stor_catalogue::load::{self, Which};
+
+use crate::cluster::{Cluster, Look, Trouble};
+use crate::placement;
+use crate::placement::rebalance::{self, Plan};
+
+/// Plans at most `limit` moves for the cluster as it is now.
+pub async fn plan_rebalance(look: &mut Look, limit: usize) -> Result<Plan, Trouble> {
+    let volumes = load::volumes_which(look.rows(), Which::All).await?;
+    let classes = load::classes_page(look.rows(), "", u64::from(u32::MAX)).await?;
+    let classes = classes
+        .into_iter()
+        .map(|class| (class.wish.name.clone(), class.wish));
+    let nodes = load::nodes(look.rows()).await?;
+    let pools = load::pools(look.rows()).await?;
+    let tenants = stor_catalogue::tenant::all(look.rows()).await?;
+    let nodes = placement::nodes(&nodes, &pools, &tenants, &look.seen);
+    Ok(rebalance::plan(
+        &volumes,
+        &classes.collect(),
+        nodes,
+        &look.seen,
+        limit,
+    ))
+}
+
+/// The next commands of the rebalance, if one runs.
+pub(super) async fn tend(cluster: &Cluster) -> Result<Vec<Action>, Trouble> {
+    let mut look = cluster.look_local().await?;
+    // Until the nodes have reported to a new leader, every plan is empty.
+    let Some(max_moves) = load::rebalance(look.rows()).await?.filter(|_| cluster.settled()) else {
+        return Ok(Vec::new());
+    };
+    let max_moves = usize::try_from(max_moves).unwrap_or(usize::MAX);
+    Ok(decide(plan_rebalance(&mut look, max_moves).await?, max_moves))
+}
+
+fn decide(plan: Plan, max_moves: usize) -> Vec<Action> {
+    if plan.planned.is_empty() && plan.moving.is_empty() {
+        return vec![Action::EndRebalance { finished: true }];
+    }
+    let mut volumes = BTreeSet::new();
+    plan.planned
+        .into_iter()
+        .filter(|(one, _)| volumes.insert(one.volume))
+        .take(max_moves.saturating_sub(plan.moving.len()))
+        .map(|(one, placement)| Action::PlaceReplica {
+            volume: one.volume,
+            placement,
+            replaces: Some(one.replica),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use stor_catalogue::command::Placement;
+    use stor_replication::ids::{ReplicaId, VolumeId};
+
+    use super::*;
+    use crate::placement::rebalance::Move;
+
+    fn plan(moving: &[u128], planned: &[u128]) -> Plan {
+        let one = |n: &u128| Move {
+            volume: VolumeId(uuid::Uuid::from_u128(*n)),
+            name: format!("v{n}"),
+            replica: ReplicaId(0),
+            from: Default::default(),
+            to: Default::default(),
+            bytes: 0,
+        };
+        let placement = Placement {
+            node: "s3".into(),
+            pool: "sp01".into(),
+            pool_revision: 1,
+            promise_limit: 0,
+        };
+        Plan {
+            moving: moving.iter().map(one).collect(),
+            planned: planned.iter().map(|n| (one(n), placement.clone())).collect(),
+        }
+    }
+
+    #[test]
+    fn moves_are_limited_in_total_and_to_one_for_each_volume() {
+        assert_eq!(decide(plan(&[1], &[2, 3, 4]), 3).len(), 2);
+        assert_eq!(decide(plan(&[1, 2], &[3]), 1), []);
+        assert_eq!(decide(plan(&[], &[1, 1, 2]), 3).len(), 2);
+    }
+
+    #[test]
+    fn it_ends_after_the_last_move() {
+        assert_eq!(decide(plan(&[1], &[]), 3), []);
+        assert_eq!(
+            decide(plan(&[], &[]), 3),
+            [Action::EndRebalance { finished: true }]
+        );
+    }
+}
