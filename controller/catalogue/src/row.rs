@@ -231,6 +231,11 @@ pub struct Tombstone {
 }
 
 impl Volume {
+    /// Whether it is still being created for the first time, so that nothing was ever written to it.
+    pub fn is_unused(&self) -> bool {
+        self.phase == VolumePhase::Creating && self.row.view.epoch.0 == 0 && !self.goes_back && !self.doubt
+    }
+
     /// In how many places its copies differ, and what ends that, in words; `None` if they don't. One copy alone is right.
     pub fn differing(&self) -> Option<String> {
         let scrub = self.scrub.as_ref().filter(|_| self.row.in_sync().count() > 1)?;

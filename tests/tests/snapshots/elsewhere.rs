@@ -62,48 +62,55 @@ fn clones_of_one_image_spread_over_the_cluster() -> anyhow::Result<()> {
 
 #[test]
 fn a_snapshot_in_a_full_pool_is_restored_on_other_nodes() -> anyhow::Result<()> {
-    super::with(
-        "a_snapshot_in_a_full_pool_is_restored_on_other_nodes",
-        |cluster| {
-            let small = cluster.scratch().join("small");
-            fs::create_dir(&small)?;
-            reflink::XFS.mount_of(&small, 320 << 20)?;
-            storctl(
-                cluster,
-                &format!("pool create small --node s1 --dir {}", small.display()),
-            )?;
-            storctl(cluster, "volume create gold 16Mi --pool small --replicas 1")?;
-            let history = Volume::of(cluster, "gold").fill_and_detach(256)?;
-            make(cluster, "gold", "v1")?;
-            let space = statvfs(&small)?;
-            let filler = File::create(small.join("filler"))?;
-            fallocate(
-                &filler,
-                FallocateFlags::empty(),
-                0,
-                space.f_bavail * space.f_frsize - (4 << 20),
-            )?;
-            wait::until(wait::LONG, "the pool is full", || {
-                let pool = cluster.run(cluster.client().pool("small", "s1"))?;
-                Ok(pool.state == PoolState::Failed || pool.free_bytes < 8 << 20)
-            })?;
-            // The other pool of s1 is no candidate, so the data has to cross the network.
-            storctl(cluster, "pool delete sp01 --node s1 --yes")?;
+    restore_from_full_pool(true)
+}
 
-            storctl(
-                cluster,
-                "volume create late 32Mi --from-snapshot gold@v1 --replicas 2",
-            )?;
-            let late = Volume::of(cluster, "late");
-            let nodes: Vec<String> = settled(&late)?.replicas.into_iter().map(|one| one.node).collect();
-            ensure!(nodes == ["s2", "s3"], "{nodes:?}");
-            wait::until(wait::LONG, "the transferred copies are deleted", || {
-                Ok(cluster.run(cluster.client().snapshot("gold", "v1"))?.copies.len() == 1)
-            })?;
-            late.copies_are_equal()?;
-            holds(&late, &history)?;
-            filler.set_len(0)?;
-            cluster.wait_healthy()
-        },
-    )
+#[test]
+fn a_restore_is_placed_again_when_its_pool_has_just_filled_up() -> anyhow::Result<()> {
+    restore_from_full_pool(false)
+}
+
+/// `reported`: the restore is requested only after the controller knows that the pool is full.
+fn restore_from_full_pool(reported: bool) -> anyhow::Result<()> {
+    super::with("restore_from_full_pool", |cluster| {
+        let small = cluster.scratch().join("small");
+        fs::create_dir(&small)?;
+        reflink::XFS.mount_of(&small, 320 << 20)?;
+        storctl(
+            cluster,
+            &format!("pool create small --node s1 --dir {}", small.display()),
+        )?;
+        // The other pool of s1 is no candidate, so the data has to cross the network.
+        storctl(cluster, "pool delete sp01 --node s1 --yes")?;
+        storctl(cluster, "volume create gold 16Mi --pool small --replicas 1")?;
+        let history = Volume::of(cluster, "gold").fill_and_detach(256)?;
+        make(cluster, "gold", "v1")?;
+        let space = statvfs(&small)?;
+        let filler = File::create(small.join("filler"))?;
+        fallocate(
+            &filler,
+            FallocateFlags::empty(),
+            0,
+            space.f_bavail * space.f_frsize - (4 << 20),
+        )?;
+        wait::until(wait::LONG, "the pool is full", || {
+            let pool = cluster.run(cluster.client().pool("small", "s1"))?;
+            Ok(!reported || pool.state == PoolState::Failed)
+        })?;
+
+        storctl(
+            cluster,
+            "volume create late 32Mi --from-snapshot gold@v1 --replicas 2",
+        )?;
+        let late = Volume::of(cluster, "late");
+        let nodes: Vec<String> = settled(&late)?.replicas.into_iter().map(|one| one.node).collect();
+        ensure!(nodes == ["s2", "s3"], "{nodes:?}");
+        wait::until(wait::LONG, "the transferred copies are deleted", || {
+            Ok(cluster.run(cluster.client().snapshot("gold", "v1"))?.copies.len() == 1)
+        })?;
+        late.copies_are_equal()?;
+        holds(&late, &history)?;
+        filler.set_len(0)?;
+        cluster.wait_healthy()
+    })
 }

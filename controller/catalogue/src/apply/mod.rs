@@ -253,6 +253,7 @@ impl Apply<'_> {
             } => Box::pin(self.clone_volume(*batch, snapshot, into)),
             Action::FailClone { snapshot, why } => Box::pin(self.fail_clone(*snapshot, why)),
             Action::RestoreSnapshot(restore) => Box::pin(self.restore_snapshot(restore)),
+            Action::RetryRestore { restore, expect } => Box::pin(self.retry_restore(restore, *expect)),
             Action::RollBack(back) => Box::pin(self.roll_back(back)),
             Action::UndoRollBack { volume, expect } => Box::pin(self.undo_roll_back(*volume, *expect)),
             Action::ReplicasObserved { node, ready, gone } => {

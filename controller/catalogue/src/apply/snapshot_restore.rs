@@ -3,7 +3,7 @@
 use stor_replication::ids::{ReplicaId, VolumeId};
 
 use super::snapshot::object;
-use super::{Apply, Done, Weight};
+use super::{Apply, Done, Weight, expect_revision};
 use crate::command::Restore;
 use crate::feature_version::FAULT_RECOVERY;
 use crate::load;
@@ -61,9 +61,74 @@ impl Apply<'_> {
         }
         self.check_quota(one.tenant.as_deref(), (1, new.wish.size), &new.placements)
             .await?;
+        let planned = self.plan_restore(restore, &one, 0).await?;
+        if self.dry {
+            return Ok(Outcome::Created);
+        }
+        let id = new.id.to_string();
+        let blank = self.is_blank(one.id).await?;
+        self.insert_volume(new, blank).await?;
+        sqlx::query(sql::SET_VOLUME_SOURCE)
+            .bind(one.id.to_string())
+            .bind(&id)
+            .execute(&mut *self.conn)
+            .await?;
+        self.insert_restored(restore, &one, planned).await?;
+        self.note_clone(&one, new.id).await?;
+        let message = format!("Volume {} is being made of snapshot {}.", new.name, one.title());
+        let object = Object::new(Kind::Volume, &new.name);
+        self.event(Weight::Info, "volume-created", &object, &message)
+            .await?;
+        Ok(Outcome::Created)
+    }
+
+    pub(super) async fn retry_restore(&mut self, restore: &Restore, expect: u64) -> Done {
+        let volume = self.need_known(restore.new.id).await?;
+        let (id, object) = (volume.row.volume, Object::new(Kind::Volume, &volume.name));
+        self.need_level(FAULT_RECOVERY, &object)?;
+        expect_revision(&object, Some(expect), volume.row.revision)?;
+        let one = self.need_snapshot(restore.snapshot).await?;
+        let source = snapshot::source_of(self.conn, id).await?;
+        if !volume.is_unused() || source != Some(one.id.to_string()) {
+            let state = format!("is not being restored from snapshot {}", one.title());
+            return Err(Refused::State { object, state }.into());
+        }
+        let first: u32 = sqlx::query_scalar(sql::NEXT_REPLICA)
+            .bind(id.to_string())
+            .fetch_one(&mut *self.conn)
+            .await?;
+        let planned = self.plan_restore(restore, &one, first).await?;
+        if self.dry {
+            return Ok(Outcome::Changed);
+        }
+        let mut emptied = volume.row.clone();
+        emptied.replicas.clear();
+        self.store_row(&volume, emptied).await?;
+        self.insert_restored(restore, &one, planned).await?;
+        let message = format!(
+            "Volume {} is restored in other pools, because a pool could not create its replica.",
+            volume.name
+        );
+        self.event(Weight::Info, "restore-retried", &object, &message)
+            .await?;
+        Ok(Outcome::Changed)
+    }
+
+    /// An older controller ignores `transfer`, and refuses a restore without copies.
+    fn transfers(&self, restore: &Restore) -> bool {
+        restore.transfer && self.level >= FAULT_RECOVERY && !restore.new.placements.is_empty()
+    }
+
+    /// Checks the placements of a restore, and numbers its replicas from `first`.
+    async fn plan_restore<'r>(
+        &mut self,
+        restore: &'r Restore,
+        one: &Snapshot,
+        first: u32,
+    ) -> Done<Vec<Planned<'r>>> {
+        let new = &restore.new;
         let stale = |why: String| Refused::PlacementStale { why };
-        // An older controller ignores the field, and refuses a restore without copies.
-        let transfer = restore.transfer && self.level >= FAULT_RECOVERY && !new.placements.is_empty();
+        let transfer = self.transfers(restore);
         if new.wish.size < one.size || !transfer && restore.copies.iter().all(Option::is_none) {
             return Err(stale("it is smaller than the snapshot, or begins as nothing".into()).into());
         }
@@ -76,8 +141,8 @@ impl Apply<'_> {
         } else {
             restore.copies.clone()
         };
-        let first = new.placements.iter().zip(&copies).zip(replaces);
-        for (number, ((placement, of), replaces)) in (0_u32..).zip(first) {
+        let each = new.placements.iter().zip(&copies).zip(replaces);
+        for (number, ((placement, of), replaces)) in (first..).zip(each) {
             self.check_placement(new.wish.size, placement).await?;
             if let Some(of) = of {
                 let there = |copy: &Copy| is_at(copy, &placement.node, &placement.pool);
@@ -91,32 +156,24 @@ impl Apply<'_> {
                 node: &placement.node,
                 pool: &placement.pool,
                 of: *of,
-                replaces,
+                replaces: replaces.map(|old| ReplicaId(first.saturating_add(old.0))),
             });
         }
-        if self.dry {
-            return Ok(Outcome::Created);
-        }
-        if transfer {
+        Ok(planned)
+    }
+
+    async fn insert_restored(
+        &mut self,
+        restore: &Restore,
+        one: &Snapshot,
+        mut planned: Vec<Planned<'_>>,
+    ) -> Done<()> {
+        if self.transfers(restore) {
             for plan in &mut planned {
-                plan.of = Some(self.copy_for_restore(&one, plan.node, plan.pool).await?);
+                plan.of = Some(self.copy_for_restore(one, plan.node, plan.pool).await?);
             }
         }
-        let id = new.id.to_string();
-        let blank = self.is_blank(one.id).await?;
-        self.insert_volume(new, blank).await?;
-        sqlx::query(sql::SET_VOLUME_SOURCE)
-            .bind(one.id.to_string())
-            .bind(&id)
-            .execute(&mut *self.conn)
-            .await?;
-        self.insert_planned(new.id, &one, &planned).await?;
-        self.note_clone(&one, new.id).await?;
-        let message = format!("Volume {} is being made of snapshot {}.", new.name, one.title());
-        let object = Object::new(Kind::Volume, &new.name);
-        self.event(Weight::Info, "volume-created", &object, &message)
-            .await?;
-        Ok(Outcome::Created)
+        self.insert_planned(restore.new.id, one, &planned).await
     }
 
     /// The snapshot's copy in a pool, which is requested if there is none. Like any copy in a pool without a

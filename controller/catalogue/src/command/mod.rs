@@ -366,6 +366,13 @@ pub enum Action {
     },
     /// A volume that begins as a snapshot.
     RestoreSnapshot(Restore),
+    /// Places the replicas of a restore again. Only a volume that has never been usable is changed.
+    RetryRestore {
+        /// The same volume and snapshot, with new placements.
+        restore: Restore,
+        /// The volume's revision.
+        expect: u64,
+    },
     /// A detached volume becomes what a snapshot of it holds.
     RollBack(RollBack),
     /// A volume that goes back to a snapshot, and is not there yet, is again what it was before.

@@ -107,12 +107,8 @@ async fn a_volume_of_a_snapshot_may_be_larger_and_not_smaller() {
 #[tokio::test]
 async fn a_restore_elsewhere_keeps_a_copy_there_until_its_replica_is_created() {
     let mut c = with_snapshot().await;
-    c.run(super::fixture::node("s3", NodeKind::Storage))
-        .await
-        .unwrap();
-    c.run(Action::CreatePool(super::fixture::pool_wish("s3")))
-        .await
-        .unwrap();
+    c.run(node("s3", NodeKind::Storage)).await.unwrap();
+    c.run(Action::CreatePool(pool_wish("s3"))).await.unwrap();
     let placement = Placement {
         node: "s3".into(),
         pool: "sp01".into(),
@@ -148,7 +144,7 @@ async fn a_restore_elsewhere_keeps_a_copy_there_until_its_replica_is_created() {
     }
     assert_eq!(c.run(drop_copy).await, Ok(Outcome::Changed));
     let add = Action::PlaceReplica {
-        volume: super::fixture::id(1),
+        volume: id(1),
         placement,
         replaces: None,
     };
@@ -158,4 +154,36 @@ async fn a_restore_elsewhere_keeps_a_copy_there_until_its_replica_is_created() {
         replicas.contains_key(&ReplicaId(3)),
         "the copy's number is not reused"
     );
+}
+
+#[tokio::test]
+async fn a_restore_is_placed_again_only_until_the_volume_is_usable() {
+    let mut c = with_snapshot().await;
+    let restore = |copies: [Option<u32>; 2], replaces: [Option<u32>; 2]| Restore {
+        new: volume(3),
+        snapshot: of(1, 1),
+        copies: copies.map(|copy| copy.map(ReplicaId)).into(),
+        replaces: replaces.map(|old| old.map(ReplicaId)).into(),
+        transfer: false,
+    };
+    let retry = |expect| Action::RetryRestore {
+        restore: restore([None, Some(1)], [Some(1), None]),
+        expect,
+    };
+    let first = Action::RestoreSnapshot(restore([Some(0), Some(1)], [None, None]));
+    c.run(first).await.unwrap();
+    let created = c.index;
+    assert_eq!(c.run(retry(created)).await, Ok(Outcome::Changed));
+    assert!(matches!(
+        c.run(retry(created)).await,
+        Err(Refused::Revision { .. })
+    ));
+    let placed = c.volume("v3").await;
+    assert_eq!(placed.row.in_sync().collect::<Vec<_>>(), [ReplicaId(3)]);
+    assert_eq!(placed.places[&ReplicaId(2)].replaces, Some(ReplicaId(3)));
+    assert_eq!(load::tombstones(&mut c.conn, None).await.unwrap().len(), 2);
+
+    c.run(observed("s2", 3, 3)).await.unwrap();
+    let usable = c.volume("v3").await.row.revision;
+    assert!(matches!(c.run(retry(usable)).await, Err(Refused::State { .. })));
 }

@@ -4,6 +4,7 @@ use stor_api::objects::RestoreSpec;
 use stor_api::{name, size};
 use stor_catalogue::command::{CloneWish, NewVolume, Placement, Restore, VolumeWish};
 use stor_catalogue::feature_version::FAULT_RECOVERY;
+use stor_catalogue::row::Volume;
 use stor_catalogue::snapshot::{self, Copy, CopyPhase, Snapshot};
 use stor_catalogue::{Action, load};
 use stor_replication::ids::{Lineage, ReplicaId, VolumeId};
@@ -114,18 +115,8 @@ async fn draft(look: &mut Look, row: &Snapshot, spec: &RestoreSpec) -> Result<Re
         min_in_sync: 1,
         placements: Vec::new(),
     };
-    let mut restore = Restore {
-        new,
-        snapshot: row.id,
-        copies: Vec::new(),
-        replaces: Vec::new(),
-        transfer: false,
-    };
-    let ready = row
-        .copies
-        .iter()
-        .filter(|(_, copy)| copy.phase == CopyPhase::Ready);
-    let copies: Vec<(ReplicaId, &Copy)> = ready.map(|(replica, copy)| (*replica, copy)).collect();
+    let restore = unplaced(new, row);
+    let copies = ready_copies(row);
     if copies.is_empty() || load::volume_named(look.rows(), &spec.name).await?.is_some() {
         // Whether it is this one, and why there are none, is told where it is applied.
         return Ok(restore);
@@ -135,6 +126,51 @@ async fn draft(look: &mut Look, row: &Snapshot, spec: &RestoreSpec) -> Result<Re
     if spec.replicas.is_none() && class.is_none() {
         wish.replicas = kept(look, row).await?.unwrap_or(copies.len());
     }
+    place(look, row, wish, restore).await
+}
+
+/// The restore of a volume whose replicas could not be created, placed as it would be now.
+pub(crate) async fn draft_again(look: &mut Look, row: &Snapshot, volume: &Volume) -> Result<Restore> {
+    let class = class_of(look, &volume.wish).await?;
+    let mut wish = placement::wish(&volume.wish, class.as_ref());
+    wish.replicas = volume.places.len() - volume.places.values().filter_map(|place| place.replaces).count();
+    let new = NewVolume {
+        id: volume.row.volume,
+        name: volume.name.clone(),
+        lineage: volume.row.lineage,
+        wish: volume.wish.clone(),
+        min_in_sync: volume.row.min_in_sync,
+        placements: Vec::new(),
+    };
+    place(look, row, wish, unplaced(new, row)).await
+}
+
+fn unplaced(new: NewVolume, row: &Snapshot) -> Restore {
+    Restore {
+        new,
+        snapshot: row.id,
+        copies: Vec::new(),
+        replaces: Vec::new(),
+        transfer: false,
+    }
+}
+
+fn ready_copies(row: &Snapshot) -> Vec<(ReplicaId, &Copy)> {
+    let ready = row
+        .copies
+        .iter()
+        .filter(|(_, copy)| copy.phase == CopyPhase::Ready);
+    ready.map(|(replica, copy)| (*replica, copy)).collect()
+}
+
+/// Fills in the placements: beside the snapshot if any of its pools can take a replica, otherwise by a transfer.
+async fn place(
+    look: &mut Look,
+    row: &Snapshot,
+    mut wish: placement::Wish,
+    mut restore: Restore,
+) -> Result<Restore> {
+    let copies = ready_copies(row);
     wish.clones = snapshot::clones_by_pool(look.rows(), row).await?;
     let nodes = inventory(look).await?;
     let may_transfer = load::level(look.rows()).await? >= FAULT_RECOVERY && is_readable(row, &look.seen);
@@ -146,7 +182,7 @@ async fn draft(look: &mut Look, row: &Snapshot, spec: &RestoreSpec) -> Result<Re
         local
     };
     let begun = found.map_err(|refusal| {
-        let title = format!("volume {} can't be made of snapshot {}", spec.name, row.title());
+        let title = format!("volume {} can't be made of snapshot {}", restore.new.name, row.title());
         let remedy = if may_transfer {
             "add or bring back a node or pool that satisfies the rules, free some space, or ask for fewer replicas"
         } else {
@@ -154,7 +190,7 @@ async fn draft(look: &mut Look, row: &Snapshot, spec: &RestoreSpec) -> Result<Re
         };
         no_placement(look, title, remedy, refusal.verdicts)
     })?;
-    restore.new.min_in_sync = min_in_sync(spec.min_in_sync, wish.replicas)?;
+    restore.new.min_in_sync = min_in_sync(restore.new.wish.min_in_sync, wish.replicas)?;
     for one in begun {
         restore.new.placements.push(Placement::from(one.place));
         restore.copies.push(one.of);

@@ -18,6 +18,7 @@ mod pending_changes;
 mod rebalance;
 mod recovery;
 mod repair_events;
+mod restores;
 mod scrubs;
 mod snapshots;
 #[cfg(test)]
@@ -162,6 +163,7 @@ async fn actions(
     let seen = look.seen.clone();
     let mut actions = node_reports::replicas(&moving, &seen);
     actions.extend(node_reports::pools(&unready, &seen));
+    actions.extend(restores::retry(&mut look, &moving).await?);
     actions.extend(node_reports::connections(&nodes, &seen, settled));
     let led = cluster.led_for();
     actions.extend(node_reports::lost_owners(&detaching, &seen, led));
