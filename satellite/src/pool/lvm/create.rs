@@ -42,6 +42,9 @@ const CHUNK: u64 = 64 << 10;
 /// Chunks that the largest metadata has room for, with a reserve.
 const MOST_CHUNKS: u64 = 200 << 20;
 
+/// LVM's exit status for arguments that it does not accept.
+const INVALID_COMMAND_LINE: i32 = 3;
+
 /// Makes the volume group and the thin pool of its disks, as far as that is still to do.
 pub(super) fn make_if_asked(
     room: &ThinRoom,
@@ -173,7 +176,15 @@ fn make_group(room: &ThinRoom, thin: &Thin, whose: &[String], disks: Disks<'_>) 
     }
     arguments.push(&room.group);
     arguments.extend(paths());
-    Ok(room.change("vgcreate", &arguments)?)
+    // The satellite activates its volumes itself. At boot, other programs could claim them first.
+    let without_autoactivation = [&["--setautoactivation", "n"], arguments.as_slice()].concat();
+    match room.change("vgcreate", &without_autoactivation) {
+        // Older versions of LVM lack the option.
+        Err(CommandError::Failed { status, .. }) if status.code() == Some(INVALID_COMMAND_LINE) => {
+            Ok(room.change("vgcreate", &arguments)?)
+        }
+        result => Ok(result?),
+    }
 }
 
 /// The disks on which something is lost, and what that is; refuses those that can't be taken. Consent to lose it is each

@@ -17,6 +17,7 @@ while [ $# -gt 0 ]; do
     --all|--refresh|--nosuffix|--readonly) ;;
     --config|--reportformat|--units|-o|--activate|--wipesignatures|--extents|--chunksize|--zero|--discards) shift ;;
     --setactivationskip) shift ;;
+    --setautoactivation) [ ! -e "$state/old" ] || { echo "unrecognized option '$1'" >&2; exit 3; }; shift ;;
     --poolmetadatasize) whole "$2"; shift ;;
     --metadatasize) whole "$2"; area=$2; shift ;;
     --snapshot) snapshot=yes ;;

@@ -313,6 +313,23 @@ fn a_pool_whose_making_was_cut_short_anywhere_is_made_by_doing_it_again() {
 }
 
 #[test]
+fn a_new_group_is_not_activated_at_boot_where_lvm_has_the_option() {
+    for (is_old, expected) in [(false, &[true][..]), (true, &[true, false])] {
+        let machine = Machine::new();
+        if is_old {
+            fs::write(machine.directory.path().join("old"), "").unwrap();
+        }
+        make(&machine.room(LIMIT), &thin(), &disk(None, None)).unwrap();
+        let log = fs::read_to_string(machine.directory.path().join("log")).unwrap();
+        let attempts = log.lines().filter(|line| line.starts_with("vgcreate"));
+        let has_option: Vec<_> = attempts
+            .map(|line| line.contains("--setautoactivation n"))
+            .collect();
+        assert_eq!(has_option, expected);
+    }
+}
+
+#[test]
 fn a_pool_whose_making_hangs_is_made_by_doing_it_again() {
     let work = |room: &ThinRoom| make(room, &thin(), &disk(None, None)).map(drop);
     at_each_step(&["hang"], |_| {}, work);
