@@ -24,14 +24,13 @@ const LOAD: Duration = Duration::from_secs(10);
 /// the controller accepts before the node's next report.
 const UBLK_RESERVE: usize = 8;
 
-/// The transports that are at or near their limit of devices now.
-pub fn exhausted() -> Vec<String> {
-    exhausted_with(Capacity::now())
+/// Whether the ublk driver is at or near its limit of devices.
+pub fn is_ublk_exhausted() -> bool {
+    Capacity::now().is_some_and(is_exhausted)
 }
 
-fn exhausted_with(ublk: Option<Capacity>) -> Vec<String> {
-    let is_exhausted = ublk.is_some_and(|capacity| capacity.free() <= UBLK_RESERVE.min(capacity.limit / 4));
-    Vec::from_iter(is_exhausted.then(|| "ublk".to_owned()))
+fn is_exhausted(capacity: Capacity) -> bool {
+    capacity.free() <= UBLK_RESERVE.min(capacity.limit / 4)
 }
 
 /// A restriction of the command line (`--transports nbd,socket`); unknown names are refused.
@@ -168,11 +167,9 @@ mod tests {
 
     #[test]
     fn ublk_is_exhausted_shortly_before_its_limit() {
-        let at = |devices, limit| exhausted_with(Some(Capacity { devices, limit }));
-        assert!(at(55, 64).is_empty() && at(0, 4).is_empty() && exhausted_with(None).is_empty());
-        for (devices, limit) in [(56, 64), (70, 64), (3, 4), (0, 0)] {
-            assert_eq!(at(devices, limit), ["ublk"]);
-        }
+        let at = |devices, limit| is_exhausted(Capacity { devices, limit });
+        assert!(!at(55, 64) && !at(0, 4));
+        assert!(at(56, 64) && at(70, 64) && at(3, 4) && at(0, 0));
     }
 
     #[test]
