@@ -21,6 +21,9 @@ use stor_test_support::lossy;
 use tempfile::TempDir;
 use uuid::Uuid;
 
+/// `/tmp` may be a tmpfs, on which no pool can be created.
+const ON_DISK: &str = "/var/tmp";
+
 fn spec(path: &Path) -> PoolSpec {
     PoolSpec {
         name: "sp01".to_owned(),
@@ -71,7 +74,7 @@ impl Drop for Mounted {
 
 #[test]
 fn a_good_directory_becomes_a_pool_and_stays_the_same_one() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let (id, cache) = {
         let pool = open(directory.path()).unwrap();
         let usage = pool.usage().unwrap();
@@ -107,7 +110,7 @@ fn a_good_directory_becomes_a_pool_and_stays_the_same_one() {
 
 #[test]
 fn what_is_no_directory_is_refused() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let missing = directory.path().join("missing");
     assert!(matches!(open(&missing), Err(PoolError::Missing { .. })));
     assert!(
@@ -129,7 +132,7 @@ fn what_is_no_directory_is_refused() {
 
 #[test]
 fn the_pool_of_another_is_refused_and_said_whose_it_is() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     marker::write(directory.path(), &Marker::new("s2", "sp01")).unwrap();
     let error = open(directory.path()).unwrap_err();
     assert!(
@@ -150,7 +153,7 @@ fn the_pool_of_another_is_refused_and_said_whose_it_is() {
 
 #[test]
 fn an_empty_pool_that_was_deleted_can_become_another() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     marker::write(directory.path(), &Marker::new("s1", "old")).unwrap();
     fs::create_dir(directory.path().join(Uuid::new_v4().to_string())).unwrap();
     assert!(
@@ -174,7 +177,7 @@ fn directory_of_volume(pool: &Path) -> String {
 
 #[test]
 fn two_satellites_cannot_use_one_directory_at_once() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let pool = open(directory.path()).unwrap();
     assert!(matches!(open(directory.path()), Err(PoolError::Locked { .. })));
     let stranger = Opener {
@@ -192,7 +195,7 @@ fn two_satellites_cannot_use_one_directory_at_once() {
 
 #[test]
 fn an_empty_mount_point_is_not_taken_for_a_new_pool() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let known = Opener {
         known: Some(Uuid::new_v4()),
         ..opener()
@@ -211,7 +214,7 @@ fn an_empty_mount_point_is_not_taken_for_a_new_pool() {
 
 #[test]
 fn a_marker_that_goes_while_the_pool_is_open_is_noticed() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let pool = open(directory.path()).unwrap();
     let usage = pool.usage().unwrap();
     marker::write(directory.path(), &Marker::new("s1", "sp01")).unwrap();
@@ -222,7 +225,7 @@ fn a_marker_that_goes_while_the_pool_is_open_is_noticed() {
 
 #[test]
 fn a_damaged_or_newer_marker_is_refused_and_kept() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let path = directory.path().join(MARKER);
     for content in ["", "{", "[]", r#"{"version":1}"#] {
         fs::write(&path, content).unwrap();
@@ -243,11 +246,11 @@ fn a_damaged_or_newer_marker_is_refused_and_kept() {
 
 #[test]
 fn a_directory_inside_a_pool_is_refused() {
-    let outer = TempDir::new().unwrap();
+    let outer = TempDir::new_in(ON_DISK).unwrap();
     drop(open(outer.path()).unwrap());
     let inner = outer.path().join("a/b");
     fs::create_dir_all(&inner).unwrap();
-    let other = TempDir::new().unwrap();
+    let other = TempDir::new_in(ON_DISK).unwrap();
     let link = other.path().join("link");
     std::os::unix::fs::symlink(&inner, &link).unwrap();
     for path in [&inner, &link] {
@@ -263,7 +266,7 @@ fn a_directory_inside_a_pool_is_refused() {
 
 #[test]
 fn a_full_file_system_is_refused_for_a_new_pool() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let Some(_mounted) = Mounted::new("tmpfs", directory.path(), "size=4m") else {
         return;
     };
@@ -274,7 +277,7 @@ fn a_full_file_system_is_refused_for_a_new_pool() {
 
 #[test]
 fn a_pool_that_became_full_is_opened_and_says_so() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let Some(_mounted) = Mounted::new("tmpfs", directory.path(), "size=64m") else {
         return;
     };
@@ -296,7 +299,7 @@ fn a_pool_that_became_full_is_opened_and_says_so() {
 
 #[test]
 fn a_read_only_file_system_is_refused_for_a_new_pool_and_told_of_an_old_one() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let Some(_mounted) = Mounted::new("tmpfs", directory.path(), "size=64m") else {
         return;
     };
@@ -320,7 +323,7 @@ fn a_read_only_file_system_is_refused_for_a_new_pool_and_told_of_an_old_one() {
 
 #[test]
 fn tmpfs_is_refused_for_a_new_pool_and_an_existing_one_opens() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let Some(_mounted) = Mounted::new("tmpfs", directory.path(), "size=64m") else {
         return;
     };
@@ -339,7 +342,7 @@ fn a_file_system_without_hole_punching_is_refused_for_a_new_pool_and_an_existing
     if let Some(why) = lossy::missing() {
         return stor_test_support::skipped("a file system without fallocate", why);
     }
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let disk = lossy::Disk::mount(directory.path()).unwrap();
     disk.disable_fallocate();
     let error = open(disk.point()).unwrap_err();
@@ -350,7 +353,7 @@ fn a_file_system_without_hole_punching_is_refused_for_a_new_pool_and_an_existing
 
 #[test]
 fn a_file_system_without_direct_io_is_refused() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let Some(_mounted) = Mounted::new("ramfs", directory.path(), "") else {
         return;
     };
@@ -385,7 +388,7 @@ fn the_files_of_a_replica_are_where_the_documentation_says() {
 
 #[test]
 fn a_replica_is_deleted_whole_and_alone() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let (one, _) = files(directory.path(), 1);
     let (two, _) = files(directory.path(), 2);
     fill(&one);
@@ -401,7 +404,7 @@ fn a_replica_is_deleted_whole_and_alone() {
 
 #[test]
 fn what_was_left_of_making_a_replica_goes_with_it() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let (one, _) = files(directory.path(), 1);
     fill(&one);
     // As a power cut leaves them that undid the second rename, or came before the first.
@@ -414,7 +417,7 @@ fn what_was_left_of_making_a_replica_goes_with_it() {
 
 #[test]
 fn a_deletion_cut_short_is_finished() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let (one, _) = files(directory.path(), 1);
     let (two, _) = files(directory.path(), 2);
     fill(&one);
@@ -432,7 +435,7 @@ fn a_deletion_cut_short_is_finished() {
 
 #[test]
 fn a_pool_is_given_back_only_when_it_is_empty() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in(ON_DISK).unwrap();
     let (one, _) = files(directory.path(), 1);
     fill(&one);
     assert!(!open(directory.path()).unwrap().retire().unwrap());

@@ -463,35 +463,6 @@ fn a_refused_write_is_answered_after_its_payload_and_the_connection_stays_usable
 }
 
 #[test]
-fn the_engine_and_the_replica_thread_are_io_flushers() {
-    /// `PF_MEMALLOC_NOIO` in the flags of a task.
-    const NO_IO: u64 = 0x8_0000;
-    if let Err(error) = rustix::process::is_io_flusher() {
-        return stor_test_support::skipped("I/O flushers need CAP_SYS_RESOURCE", error);
-    }
-    let dir = directory();
-    let storage = Storage::new(dir.path(), 1);
-    let mut engine = Engine::start(dir.path(), &storage, storage.row());
-    engine.wait_serving();
-    let is_flusher = |stat: &str| {
-        let flags = stat.rsplit_once(')').unwrap().1.split_whitespace().nth(6);
-        flags.unwrap().parse::<u64>().unwrap() & NO_IO != 0
-    };
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", engine.child.id())).unwrap();
-    assert!(is_flusher(&stat), "{stat}");
-    let replica_threads: Vec<_> = std::fs::read_dir("/proc/self/task")
-        .unwrap()
-        .filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("stat")).ok())
-        .filter(|stat| stat.contains("(replicas)"))
-        .collect();
-    assert!(
-        replica_threads.iter().any(|stat| is_flusher(stat)),
-        "{replica_threads:?}"
-    );
-    assert!(engine.stop(), "not clean");
-}
-
-#[test]
 fn fio_verifies_at_depth() {
     let dir = directory();
     let storage = Storage::new(dir.path(), 2);

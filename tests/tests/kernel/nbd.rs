@@ -78,6 +78,27 @@ fn without_the_driver(cluster: &Cluster) -> anyhow::Result<()> {
     volume.detach(CLIENT)
 }
 
+/// Runs in a virtual machine because the flag needs `CAP_SYS_RESOURCE`, which containers often lack.
+fn data_threads_are_io_flushers(cluster: &Cluster, volume: Volume<'_>) -> anyhow::Result<()> {
+    /// `PF_MEMALLOC_NOIO` in the flags of a task.
+    const NO_IO: u64 = 0x8_0000;
+    let satellite = cluster.pid("s1").context("s1 does not run")?;
+    let replica_thread = fs::read_dir(format!("/proc/{satellite}/task"))?
+        .filter_map(|task| fs::read_to_string(task.ok()?.path().join("stat")).ok())
+        .find(|stat| stat.contains("(replicas)"))
+        .context("s1 has no replica thread")?;
+    let engine = fs::read_to_string(format!("/proc/{}/stat", volume.engine(CLIENT)?))?;
+    for stat in [replica_thread, engine] {
+        let flags = stat
+            .rsplit(')')
+            .next()
+            .and_then(|rest| rest.split_whitespace().nth(6));
+        let flags: u64 = flags.context("a task has no flags")?.parse()?;
+        ensure!(flags & NO_IO != 0, "not an I/O flusher: {stat}");
+    }
+    Ok(())
+}
+
 #[test]
 fn discards_are_sent_in_small_requests_also_after_a_resize() -> anyhow::Result<()> {
     const GIB: u64 = 1 << 30;
@@ -85,6 +106,7 @@ fn discards_are_sent_in_small_requests_also_after_a_resize() -> anyhow::Result<(
     Driver::Nbd.with(test, |cluster| {
         let volume = Volume::create(cluster, "db1", GIB, &["s1"])?;
         let device = volume.attach(CLIENT, "nbd", false)?.device;
+        data_threads_are_io_flushers(cluster, volume)?;
         let node = fs::canonicalize(&device)?;
         let name = node.file_name().context("the device has no name")?;
         let limit = Path::new("/sys/block").join(name).join("queue/discard_max_bytes");
