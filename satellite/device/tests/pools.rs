@@ -4,13 +4,16 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use nix::libc::ENOBUFS;
+use rustix::fs::OFlags;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use stor_device::reactor::MAX_OPS;
-use stor_device::{Buf, Piece, Shared, Sync};
+use stor_device::{Buf, Fd, Piece, Shared, Sync};
 use stor_test_support::lossy::{self, Disk};
+use tempfile::TempDir;
 
 use crate::common::on_both;
 
@@ -103,5 +106,84 @@ fn a_range_is_zeroed_where_the_file_system_cannot_punch_holes() {
         file.read_exact_at(&mut back, 0).unwrap();
         assert!(back[..4096] == [7; 4096] && back[4096..] == [0; 12_288]);
         assert_eq!(file.metadata().unwrap().len(), 16_384);
+    });
+}
+
+/// A small ext4 file system on a loop device. Dropping it thaws and unmounts it.
+struct Freezable(TempDir);
+
+impl Freezable {
+    fn mount() -> Option<Self> {
+        let this = Self(tempfile::tempdir_in("/var/tmp").unwrap());
+        this.run("truncate -s 32M image && mkfs.ext4 -q image && mkdir point && mount -o loop image point")
+            .then_some(this)
+    }
+
+    fn run(&self, script: &str) -> bool {
+        let output = Command::new("sh")
+            .args(["-c", script])
+            .current_dir(self.0.path())
+            .output();
+        output.is_ok_and(|output| output.status.success())
+    }
+}
+
+impl Drop for Freezable {
+    fn drop(&mut self) {
+        self.run("mountpoint -q point && { fsfreeze --unfreeze point; umount --lazy point; }");
+    }
+}
+
+/// io_uring serialises buffered writes by a hash of the inode, as older kernels do direct ones.
+#[test]
+fn buffered_writes_that_hang_in_one_pool_do_not_block_writes_to_another() {
+    hung_writes_do_not_block_others(OFlags::empty());
+}
+
+#[test]
+fn direct_writes_that_hang_in_one_pool_do_not_block_writes_to_another() {
+    if stor_device::kernel_version::version() < (6, 14) {
+        let why = "older kernels may block the submitting thread on a frozen file system";
+        return stor_test_support::skipped("direct writes that hang", why);
+    }
+    hung_writes_do_not_block_others(OFlags::DIRECT);
+}
+
+fn hung_writes_do_not_block_others(flags: OFlags) {
+    /// Enough to cover nearly all 64 values of the hash.
+    const FROZEN_FILES: usize = 256;
+    on_both(|d| {
+        let Some(fs) = Freezable::mount() else {
+            return stor_test_support::skipped("a frozen file system", "cannot mount ext4 on a loop device");
+        };
+        let mut files = |directory: &Path, count: usize| -> Vec<Fd> {
+            let file = |_| {
+                let file = tempfile::tempfile_in(directory).unwrap();
+                rustix::fs::fcntl_setfl(&file, flags).unwrap();
+                file
+            };
+            let files = (0..count).map(file);
+            files
+                .map(|file| d.reactor.register_in_pool(file.into(), directory).unwrap())
+                .collect()
+        };
+        let frozen = files(&fs.0.path().join("point"), FROZEN_FILES);
+        let healthy = files(fs.0.path(), 8);
+        let data = Shared::from(Buf::new(4096));
+        assert!(fs.run("fsfreeze --freeze point"));
+        for (token, fd) in (1000..).zip(&frozen) {
+            d.reactor.write_at(*fd, data.clone(), 0..4096, 0, Sync::No, token);
+        }
+        for (token, fd) in (0..).zip(healthy.iter().cycle().take(64)) {
+            d.reactor.write_at(*fd, data.clone(), 0..4096, 0, Sync::No, token);
+            assert_eq!(d.count(token), 4096);
+        }
+        assert_eq!(d.reactor.in_flight(), FROZEN_FILES, "the pool did not hang");
+
+        assert!(fs.run("fsfreeze --unfreeze point"));
+        for (token, fd) in (1000..).zip(frozen) {
+            assert_eq!(d.count(token), 4096);
+            d.reactor.close(fd);
+        }
     });
 }

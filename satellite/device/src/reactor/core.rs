@@ -115,6 +115,7 @@ impl Core {
             token,
             slot: fd.index,
             started: false,
+            needs_thread: kind.disk_class() == Some(DiskClass::Zeroing),
             kind,
         });
         match self.pool_of(fd.index) {

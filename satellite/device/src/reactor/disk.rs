@@ -1,4 +1,5 @@
-//! Threads for disk operations that block: all of them with the epoll backend, and zeroing with io_uring.
+//! Threads for disk operations that block: all of them with the epoll backend, and with io_uring
+//! zeroing and [some writes](super::hashed_writes).
 //!
 //! Each pool has its own threads for each [`DiskClass`], so a pool that hangs blocks no other pool, and
 //! zeroing blocks no read or write. Threads start on demand, stay until the reactor is dropped, and report

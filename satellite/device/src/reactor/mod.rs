@@ -17,6 +17,7 @@ mod disk;
 mod epoll;
 mod fair_queue;
 mod gather;
+mod hashed_writes;
 mod op;
 mod ring;
 mod segment;
@@ -27,7 +28,7 @@ mod waker;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
@@ -204,18 +205,21 @@ impl Reactor {
     /// As [`Reactor::register`], for a file or block device in the pool of this name. Each pool has its own
     /// queue, limits and threads, so one that is slow or hangs does not delay the others.
     pub fn register_in_pool(&mut self, fd: OwnedFd, pool: &Path) -> io::Result<Fd> {
+        let is_hashed = matches!(self.backend, Backend::Uring(_)) && hashed_writes::are_hashed(fd.as_fd())?;
         let fd = self.register(fd)?;
         let known = self.core.named_pools();
         let pool = self.core.pool_named(pool);
-        if let Some(slot) = self.core.slots.get_mut(fd) {
-            slot.pool = pool;
-        }
         let pools = self.core.named_pools();
-        // A single pool has the kernel's workers to itself.
-        if pools > known.max(1)
-            && let Backend::Uring(ring) = &self.backend
-        {
-            ring.allow_workers_for(pools);
+        let mut avoids_workers = false;
+        if let Backend::Uring(ring) = &mut self.backend {
+            // A single pool has the kernel's workers to itself.
+            if pools > known.max(1) {
+                ring.allow_workers_for(pools);
+            }
+            avoids_workers = is_hashed && !ring.claim_hashed_writes(pool);
+        }
+        if let Some(slot) = self.core.slots.get_mut(fd) {
+            (slot.pool, slot.avoids_workers) = (pool, avoids_workers);
         }
         Ok(fd)
     }

@@ -155,6 +155,8 @@ pub(super) struct Op {
     pub(super) slot: u32,
     /// Handed to the backend; otherwise it still waits in the reactor's queue.
     pub(super) started: bool,
+    /// It runs on a thread, also with io_uring.
+    pub(super) needs_thread: bool,
     pub(super) kind: Kind,
 }
 

@@ -53,6 +53,8 @@ pub(super) struct Slot {
     pub(super) closing: bool,
     /// The index of the pool in which its disk operations queue.
     pub(super) pool: usize,
+    /// Its writes must not go to io_uring's workers: see [`super::hashed_writes`].
+    pub(super) avoids_workers: bool,
     /// A send is in flight: a second one would mix its bytes into the first.
     pub(super) sending: bool,
     /// The last receive left bytes behind, so the next one will find some at once (io_uring).

@@ -18,7 +18,7 @@ use nix::libc;
 use super::core::{Core, TRANSFER_LIMITS};
 use super::disk::DiskThreads;
 use super::gather::Gathers;
-use super::op::{DiskClass, Kind, OpId, Return, Sync};
+use super::op::{Kind, OpId, Return, Sync};
 use super::ring::{GENERATIONS, Generation, check};
 use super::segment::{Outgoing, PARTS_AT_ONCE};
 use super::waker::Waker;
@@ -46,7 +46,9 @@ pub(super) struct Uring {
     poll_first: bool,
     reaped: Vec<(u64, i32, u32)>,
     gathers: Gathers,
-    /// For zeroing.
+    /// The pool whose [hashed writes](super::hashed_writes) go to the kernel's workers.
+    hashing_pool: Option<usize>,
+    /// For zeroing, and for writes that must not go to the kernel's workers.
     disk: DiskThreads,
     disk_done: Vec<(OpId, io::Result<usize>)>,
 }
@@ -70,6 +72,7 @@ impl Uring {
             ring,
             disk: DiskThreads::new(waker.clone()),
             disk_done: Vec::new(),
+            hashing_pool: None,
             waker,
             wake_count: Box::new(0),
             wake_armed: false,
@@ -91,6 +94,11 @@ impl Uring {
         if let Err(error) = self.ring.submitter().register_iowq_max_workers(&mut [workers, 0]) {
             tracing::warn!(%error, "cannot raise io_uring's worker limit; a pool that hangs may delay the others");
         }
+    }
+
+    /// Whether the hashed writes of this pool may go to the kernel's workers. The first pool that asks gets them.
+    pub(super) fn claim_hashed_writes(&mut self, pool: usize) -> bool {
+        *self.hashing_pool.get_or_insert(pool) == pool
     }
 
     /// Asks for an operation to end early. Its completion comes in any case.
@@ -139,7 +147,7 @@ impl Uring {
         while core.has_ready() && self.room()? {
             let Some(id) = core.next() else { break };
             if let Some(op) = core.ops.get_mut(id)
-                && op.kind.disk_class() == Some(DiskClass::Zeroing)
+                && op.needs_thread
                 && let Some(slot) = core.slots.at(op.slot)
             {
                 if let Err(error) = self.disk.submit(id, op, slot) {
@@ -218,7 +226,10 @@ impl Uring {
             } => {
                 let rest = data.get(range.start + *done..range.end).unwrap_or_default();
                 let at = *offset + *done as u64;
-                let flags = if *sync == Sync::Dsync { libc::RWF_DSYNC } else { 0 };
+                let mut flags = if *sync == Sync::Dsync { libc::RWF_DSYNC } else { 0 };
+                if slot.avoids_workers {
+                    flags |= libc::RWF_NOWAIT;
+                }
                 opcode::Write::new(fd, rest.as_ptr(), length(rest.len()))
                     .offset(at)
                     .rw_flags(flags)
@@ -337,7 +348,13 @@ impl Uring {
         {
             slot.more_to_read = cqueue::sock_nonempty(flags);
         }
+        // File systems reject `RWF_NOWAIT` with any of these. If the write itself is wrong, the thread reports that.
+        op.needs_thread = matches!(-result, libc::EAGAIN | libc::EOPNOTSUPP | libc::EINVAL)
+            && matches!(op.kind, Kind::WriteAt { .. })
+            && core.slots.at(op.slot).is_some_and(|slot| slot.avoids_workers);
         let result = match usize::try_from(result) {
+            // An interrupted operation starts again, unless its descriptor is being closed.
+            Err(_) if op.needs_thread => Err(rustix::io::Errno::INTR.into()),
             Err(_) => Err(io::Error::from_raw_os_error(-result)),
             // SAFETY: a successful accept made this descriptor for us and nobody else knows it.
             Ok(_) if is_accept => Ok(Return::Socket(unsafe { OwnedFd::from_raw_fd(result) })),
