@@ -21,7 +21,7 @@ use std::path::PathBuf;
 
 use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
 use stor_replication::volume_row::{Change, EjectReason};
-use stor_satellite::engine_control::{Config, Counters, FromEngine, Report, State, ToEngine};
+use stor_satellite::engine_control::{Config, Counters, Features, FromEngine, Report, State, ToEngine};
 
 struct Engine {
     volume: VolumeId,
@@ -60,6 +60,7 @@ impl Engine {
             volume: self.volume,
             epoch: self.config.as_ref().map(|config| config.epoch),
             forwards: None,
+            features: Features::default(),
         };
         let fds: Vec<_> = self.fuse.iter().map(|fuse| fuse.as_fd()).collect();
         stor_device::fd_passing::send_all(stream, &frame(&hello), &fds)?;
@@ -81,7 +82,13 @@ impl Engine {
                 ToEngine::Outcome { .. } => self.outcome = true,
                 ToEngine::Stop if self.name().starts_with("deaf") => {}
                 ToEngine::Stop => {
-                    send(stream, &FromEngine::Stopped { clean: true })?;
+                    send(
+                        stream,
+                        &FromEngine::Stopped {
+                            clean: true,
+                            milestone: Milestone(0),
+                        },
+                    )?;
                     std::process::exit(0);
                 }
             }
@@ -106,6 +113,9 @@ impl Engine {
             counters: Counters::default(),
             snapshot: None,
             scrub: None,
+            faults: Vec::new(),
+            io_wait_seconds: 0,
+            heartbeat: 0,
         };
         send(stream, &FromEngine::Report(report))?;
         if self.name().starts_with("proposer") && !self.outcome {

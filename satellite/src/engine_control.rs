@@ -6,18 +6,47 @@
 //! row's replicas). The
 //! engine's [`FromEngine::Hello`] carries the descriptor of the FUSE connection (`SCM_RIGHTS`) when it has
 //! one, so that the agent can keep it open beyond the engine's end.
+//!
+//! Engines keep running while the agent is upgraded, so the two may be of different releases. Unknown fields are
+//! ignored, but an unknown message ends the connection. Each side therefore announces its [`Features`], the engine in
+//! its hello and the agent in its configuration, and sends a new message only to a side that has announced it.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use stor_attach_token::SignedRight;
-use stor_replication::engine::{SnapshotAsk, SnapshotStage};
-use stor_replication::ids::{Epoch, ReplicaId, ScrubRun, SnapshotId, VolumeId};
+use stor_replication::engine::{ReplicaFault, SnapshotAsk, SnapshotStage};
+use stor_replication::ids::{Epoch, Milestone, ReplicaId, ScrubRun, SnapshotId, VolumeId};
 use stor_replication::scrub::ScrubAsk;
 use stor_replication::volume_row::{Change, Refusal, VolumeRow};
 
 /// Largest message, bytes.
 pub const MAX_MESSAGE: usize = 1 << 20;
+
+/// An engine with [`Features::HEARTBEAT`] reports at least this often.
+pub const HEARTBEAT: Duration = Duration::from_secs(5);
+
+/// A set of control socket features. A bit is never reused. Release 0.1.0 has none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Features(u64);
+
+impl Features {
+    /// The engine's data thread reports every [`HEARTBEAT`], so silence means that it hangs.
+    pub const HEARTBEAT: Self = Self(1);
+
+    /// Every feature of this version.
+    pub const SUPPORTED: Self = Self::HEARTBEAT;
+
+    /// Whether all of `features` are in the set.
+    pub fn contains(self, features: Self) -> bool {
+        self.0 & features.0 == features.0
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
 
 /// How an engine's device is reached.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -124,6 +153,9 @@ pub struct Config {
     /// Names the process to the volume's engine, while it forwards: higher than those of all processes before it.
     #[serde(default)]
     pub session: u64,
+    /// What the agent supports.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub features: Features,
 }
 
 /// A node that has a volume beside the one that serves it.
@@ -150,6 +182,9 @@ pub enum FromEngine {
         /// It forwards, by this attachment.
         #[serde(default)]
         forwards: Option<u64>,
+        /// What the engine supports.
+        #[serde(default, skip_serializing_if = "is_default")]
+        features: Features,
     },
     /// On every change, and every second while something moves.
     Report(Report),
@@ -164,6 +199,9 @@ pub enum FromEngine {
     Stopped {
         /// As in [`Change::Detach`].
         clean: bool,
+        /// As in [`Change::Detach`].
+        #[serde(default, skip_serializing_if = "is_default")]
+        milestone: Milestone,
     },
 }
 
@@ -208,6 +246,28 @@ pub struct Report {
     /// The scrub at hand.
     #[serde(default)]
     pub scrub: Option<Scrub>,
+    /// Replicas that hold the volume up.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub faults: Vec<Fault>,
+    /// Age of the oldest unanswered client request.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub io_wait_seconds: u32,
+    /// Changes every [`HEARTBEAT`], so that a report is sent. Zero if the agent does not support that.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub heartbeat: u64,
+}
+
+/// A replica that holds the volume up. A new kind needs a feature, because an older agent cannot decode it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Fault {
+    /// Which.
+    pub replica: ReplicaId,
+    /// What is wrong with it.
+    pub kind: ReplicaFault,
+    /// The address that the engine dials.
+    pub address: String,
+    /// For an unreachable replica, why the last attempt failed.
+    pub error: String,
 }
 
 /// How far a scrub is.

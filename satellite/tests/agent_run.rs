@@ -99,7 +99,7 @@ struct World {
 impl World {
     async fn new() -> Self {
         let (controller, coming) = leader().await;
-        let directory = TempDir::new().unwrap();
+        let directory = TempDir::new_in("/var/tmp").unwrap();
         fs::create_dir(directory.path().join("pool")).unwrap();
         Self {
             directory,

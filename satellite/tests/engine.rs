@@ -20,7 +20,9 @@ use stor_attach_token::{Keyring, Seconds, SignedRight, Signer, Statement, Truste
 use stor_pki::{Authority, Credentials, Identity, Trust};
 use stor_replication::ids::{CacheId, ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, View, VolumeId};
 use stor_replication::volume_row::{Member, MemberState, VolumeRow, decide};
-use stor_satellite::engine_control::{Config, FromEngine, Limits, Report, State, ToEngine, Transport};
+use stor_satellite::engine_control::{
+    Config, Features, FromEngine, Limits, Report, State, ToEngine, Transport,
+};
 use stor_satellite::peer_tls::Peers;
 use stor_satellite::pool::backing::Room;
 use stor_satellite::replica_server::{ReplicaSpec, ReplicaState, Server};
@@ -220,6 +222,7 @@ impl Engine {
             guests: Vec::new(),
             guests_of: 0,
             session: 0,
+            features: Features::SUPPORTED,
         };
         let mut engine = Self {
             child,
@@ -333,7 +336,7 @@ impl Engine {
         );
         self.tell(&ToEngine::Stop);
         let clean = loop {
-            if let FromEngine::Stopped { clean } = self.hear() {
+            if let FromEngine::Stopped { clean, .. } = self.hear() {
                 break clean;
             }
         };

@@ -24,7 +24,7 @@ use std::{fs, thread};
 use anyhow::{Context as _, bail, ensure};
 use serde_json::json;
 use stor_api::client::{Client, Error, LOCAL_SOCKET, Options};
-use stor_api::objects::{ControllerRole, Health, JoinTokenSpec, MemberRole, NodeState, Status};
+use stor_api::objects::{Check, ControllerRole, Health, JoinTokenSpec, MemberRole, NodeState, Status};
 
 use crate::network::Network;
 use crate::ports::Ports;
@@ -329,6 +329,15 @@ impl Cluster {
                 Some(status) if status.checks.iter().all(|check| check.code == "POOL_FULL") => Ok(()),
                 Some(status) => Err(format!("{:?}", status.checks)),
             })
+        })
+    }
+
+    /// Waits for a health check with this code.
+    pub fn wait_check(&self, code: &str) -> anyhow::Result<Check> {
+        wait::that(wait::LONG, &format!("the status has {code}"), || {
+            let checks = self.status()?.map(|status| status.checks).unwrap_or_default();
+            let found = checks.iter().find(|check| check.code == code).cloned();
+            Ok(found.ok_or_else(|| format!("{checks:?}")))
         })
     }
 

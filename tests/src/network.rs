@@ -32,6 +32,9 @@ pub const API_PORT: u16 = 3370;
 /// A replica server.
 pub const DATA_PORT: u16 = 3371;
 
+/// Above the size of a TLS handshake, below that of a write. A veth passes segments on without cutting them to its MTU.
+const LARGE_PACKET: u32 = 3000;
+
 const PREFIX: &str = "stor-test-";
 const PLACE: &str = "/run/netns";
 /// Networks made by this process so far.
@@ -46,6 +49,8 @@ pub enum Traffic {
     Control,
     /// Between engines and replicas.
     Data,
+    /// The same, but only large packets: a link whose MTU is too small.
+    LargeData,
 }
 
 /// Frames of one kind from one machine to another are dropped.
@@ -79,6 +84,7 @@ impl Cut {
             Traffic::All => return vec![format!("{way} drop")],
             Traffic::Control => format!("{{ {PEER_PORT}, {API_PORT} }}"),
             Traffic::Data => DATA_PORT.to_string(),
+            Traffic::LargeData => format!("{DATA_PORT} meta length gt {LARGE_PACKET}"),
         };
         ["dport", "sport"]
             .map(|side| format!("{way} tcp {side} {ports} drop"))

@@ -99,7 +99,10 @@ impl About {
                 placement,
                 ..
             } => volume(id, on(&placement.node)),
-            Action::LeaveReplica { volume: id, replica } => volume(id, format!(" replica {replica}")),
+            Action::LeaveReplica { volume: id, replica }
+            | Action::AcceptRollback {
+                volume: id, replica, ..
+            } => volume(id, format!(" replica {replica}")),
             Action::StartScrub { volume, .. }
             | Action::EndScrub { volume, .. }
             | Action::AcknowledgeScrub { volume } => named(volume, String::new()),

@@ -15,7 +15,9 @@ pub mod reconcile;
 pub mod recovery;
 pub mod security;
 pub mod session;
+pub mod state_space;
 pub mod status;
 #[cfg(test)]
 mod tests;
 pub mod upgrade;
+pub mod wait_clock;

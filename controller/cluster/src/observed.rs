@@ -16,7 +16,7 @@ use stor_pki::Revoked;
 use stor_proto::Features;
 use stor_proto::satellite::{
     Disk, EngineStatus, LeftPool, Mount, PoolStatus, ReplicaStatus, SnapshotCopyState, SnapshotCopyStatus,
-    Status,
+    StateDirectory, Status,
 };
 use stor_replication::ids::{ConfigSeq, Epoch, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::VolumeRow;
@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use self::duplicates::{Conflict, Duplicates};
+use crate::wait_clock::Overdue;
 
 /// How often a satellite reports.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -65,10 +66,14 @@ pub struct Heard {
     pub mended: Vec<(VolumeId, ReplicaId)>,
     /// Pools in which something was mended.
     pub mended_pools: Vec<String>,
+    /// The space under its state directory; `None` from release 0.1.0.
+    pub state_directory: Option<StateDirectory>,
     /// Block devices.
     pub disks: Vec<Disk>,
     /// File systems that could hold pools.
     pub mounts: Vec<Mount>,
+    /// Its ublk driver is at or near the limit of devices.
+    pub ublk_exhausted: bool,
     /// History of the desired state it acts on.
     pub history: String,
     /// Whether all its pools were looked through for replicas that nobody asked for.
@@ -129,8 +134,10 @@ impl Heard {
                 })
                 .collect(),
             left_pools: status.left_pools,
+            state_directory: status.state_directory,
             disks: status.disks,
             mounts: status.mounts,
+            ublk_exhausted: status.ublk_exhausted,
             history: status.history,
             searched: status.searched,
             believed: status.believed,
@@ -158,6 +165,10 @@ pub struct Observations {
     conflicts: Vec<Conflict>,
     /// How long whoever took these has listened.
     listened: Duration,
+    /// What has waited too long, as of the leader's last scan.
+    pub overdue: Arc<Overdue>,
+    /// The state directory of each controller that has answered.
+    pub controller_directories: Arc<BTreeMap<String, StateDirectory>>,
 }
 
 impl Observations {
@@ -170,6 +181,8 @@ impl Observations {
             strangers: Vec::new(),
             conflicts: Vec::new(),
             listened: Duration::MAX,
+            overdue: Arc::default(),
+            controller_directories: Arc::default(),
         }
     }
 
@@ -303,6 +316,8 @@ pub struct Observed {
     /// Machines that run with the identity of another one.
     pub(crate) duplicates: Duplicates,
     changes: watch::Sender<u64>,
+    overdue: watch::Sender<Arc<Overdue>>,
+    controller_directories: watch::Sender<Arc<BTreeMap<String, StateDirectory>>>,
 }
 
 impl Default for Observed {
@@ -312,6 +327,8 @@ impl Default for Observed {
             strangers: Mutex::default(),
             duplicates: Duplicates::default(),
             changes: watch::Sender::new(0),
+            overdue: watch::Sender::default(),
+            controller_directories: watch::Sender::default(),
         }
     }
 }
@@ -336,6 +353,17 @@ impl Observed {
     pub fn clear(&self) {
         self.lock().clear();
         self.duplicates.clear();
+        self.set_overdue(Overdue::default());
+    }
+
+    /// Takes the result of a scan for overdue operations.
+    pub fn set_overdue(&self, overdue: Overdue) {
+        self.overdue.send_replace(Arc::new(overdue));
+    }
+
+    /// Takes the controllers' answers about their state directories.
+    pub fn set_controller_directories(&self, directories: BTreeMap<String, StateDirectory>) {
+        self.controller_directories.send_replace(Arc::new(directories));
     }
 
     /// Forgets a deleted node.
@@ -354,6 +382,8 @@ impl Observed {
             .map(|(node, _)| node.clone())
             .collect();
         look.conflicts = self.duplicates.conflicts(look.now);
+        look.overdue = Arc::clone(&self.overdue.borrow());
+        look.controller_directories = Arc::clone(&self.controller_directories.borrow());
         look
     }
 

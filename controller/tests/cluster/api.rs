@@ -324,6 +324,15 @@ async fn a_controller_tells_of_itself() {
         text.contains("stor_controller_is_leader 1\n") && text.contains("stor_node_online{node=\"s1\"} 1\n")
     })
     .await;
+    // The leader has never heard from this node, like a new leader from a node that is down.
+    let silent = node("s9", NodeKind::Storage);
+    controllers[0].client().create_node(&silent).await.unwrap();
+    until("a silent node and an empty state have a series", async || {
+        let text = get("/metrics").await.text().await.unwrap();
+        text.contains("stor_node_online{node=\"s9\"} 0\n")
+            && text.contains("stor_volumes_in_state{state=\"failed\"} 0\n")
+    })
+    .await;
     for controller in controllers {
         controller.running.stop().await;
     }

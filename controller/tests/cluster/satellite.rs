@@ -350,6 +350,7 @@ fn status(inside: &Mutex<Inside>) -> (Status, Vec<Request>) {
             let detach = Detach {
                 expect_epoch: volume.epoch,
                 clean: true,
+                milestone: 0,
             };
             let change = ChangeView {
                 volume_id: volume.volume_id,

@@ -137,3 +137,15 @@ impl fmt::Display for View {
         write!(f, "{}.{}", self.epoch, self.config)
     }
 }
+
+impl Milestone {
+    /// Whether there is none.
+    pub fn is_zero(&self) -> bool {
+        self.0 == 0
+    }
+
+    /// Whether a replica that shows this milestone lacks `required`. A replica that never stored one is believed.
+    pub fn is_older_than(self, required: Self) -> bool {
+        !self.is_zero() && self < required
+    }
+}

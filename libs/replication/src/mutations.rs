@@ -181,6 +181,9 @@ mod list {
         OldCopyTrusted "R11" "a superblock older than its last joining will do";
         OldDiskTrusted "R11" "a replica without the last milestones will do";
         MilestoneHasty "R11" "the next milestone is told before all members have the last";
+        NoFinalMilestone "R11" "a clean stop does not raise the milestone";
+        DetachForgetsMilestone "R11" "the catalogue does not store the milestone of a detach";
+        CleanBeforeMilestone "R11" "a region is declared clean before milestones have followed its flush";
         DamagedIsClean "R11" "a damaged page of a map counts as zeroes";
         WritesNotShared "R12" "a replica that begins to catch up is not sent the writes under way";
         NothingPassed "R12" "a copy waits for writes that wait for members that are away";
@@ -191,6 +194,7 @@ mod list {
         LockFreedEarly "R12" "a write's lock goes before a replica that catches up has it";
         PassFromAnyone "R12" "a copy that passes a write is made from a member that lacks it";
         StalledCalledClean "R12" "a region with a write under way is called clean on a returning replica";
+        RefusedWriteNotDeferred "R12" "a copy from a full member overwrites the write that the member refused";
         AttemptLeftOpen "R12" "the connection of a resync that ended stays open";
         MemberUnasked "R13" "a member is taken for one whatever it says of itself";
         SyncingRead "R13" "a replica that catches up is read";

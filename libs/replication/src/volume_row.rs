@@ -58,7 +58,7 @@ pub struct Member {
     /// It is in sync and to go: its engine removes it as soon as that is safe, and then it is no replica any more.
     #[serde(default)]
     pub leaving: bool,
-    /// Out of sync, it has to show this one at least to be what it was when it left the set.
+    /// It has stored at least this one, as of its removal or of the last detach. If it shows less, it was rolled back.
     #[serde(default)]
     pub milestone: Milestone,
 }
@@ -179,6 +179,9 @@ pub enum Change {
         expect: Epoch,
         /// Drained, flushed, no dirty region left.
         clean: bool,
+        /// Every member has stored this one; zero if the engine did not say (R11).
+        #[serde(default, skip_serializing_if = "Milestone::is_zero")]
+        milestone: Milestone,
     },
     /// Take members out of the in-sync set (R2).
     Remove {
@@ -360,6 +363,15 @@ impl VolumeRow {
             .map(|(id, _)| *id)
     }
 
+    /// The milestone that every member of the in-sync set has stored, as far as the catalogue knows (R11).
+    pub fn milestone(&self) -> Milestone {
+        let members = self
+            .replicas
+            .values()
+            .filter(|member| member.state == MemberState::InSync);
+        members.map(|member| member.milestone).max().unwrap_or_default()
+    }
+
     /// The smallest in-sync set allowed: `min_in_sync`, at least one, never more than there are replicas.
     pub fn least_in_sync(&self) -> usize {
         usize::from(self.min_in_sync).clamp(1, self.replicas.len().max(1))
@@ -387,13 +399,22 @@ pub fn decide(row: &VolumeRow, change: &Change) -> Result<VolumeRow, Refusal> {
                 Some(_) => begin_epoch(row, &mut next, owner.clone()),
             }
         }
-        Change::Detach { expect, clean } => {
+        Change::Detach {
+            expect,
+            clean,
+            milestone,
+        } => {
             expect_epoch(row, *expect)?;
             if row.owner.is_none() {
                 return Err(Refusal::NotAttached);
             }
             next.owner = None;
             next.clean = *clean;
+            for member in next.replicas.values_mut() {
+                if member.state == MemberState::InSync && !defect!(DetachForgetsMilestone) {
+                    member.milestone = member.milestone.max(*milestone);
+                }
+            }
         }
         Change::Remove {
             expect,

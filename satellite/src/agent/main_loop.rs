@@ -10,9 +10,10 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::local_api::{self, Attached};
 use super::quarantine::{self, Quarantine};
 use super::session::Order;
+use super::state_space::SpaceWatch;
 use super::storage::{Done, Storage};
 use super::{AgentError, Ending};
-use crate::attach::{Volumes, process};
+use crate::attach::{Volumes, process, transports};
 use crate::desired::{Accepted, Desired, Store, StoreError};
 use crate::pool::disk::lsblk::{Disk, Looks};
 use crate::pool::disk::scan_cache::Disks;
@@ -58,6 +59,7 @@ pub(super) struct Node {
     changed: Arc<Notify>,
     disks: Vec<Disk>,
     mounts: Vec<Mount>,
+    state_space: SpaceWatch,
     looks: Looks,
     told: Instant,
     /// What a controller wants and could not be written.
@@ -67,6 +69,8 @@ pub(super) struct Node {
     said: String,
     /// The leader has refused this machine as a duplicate, and has sent no desired state since.
     quarantined: bool,
+    /// When a write to the state directory last failed.
+    write_failed: Option<Instant>,
 }
 
 enum Event {
@@ -94,6 +98,7 @@ impl Node {
     ) -> Self {
         Self {
             quarantined: Quarantine::load(&paths).key().is_some(),
+            state_space: SpaceWatch::start(paths.root()),
             paths,
             store,
             storage,
@@ -108,6 +113,7 @@ impl Node {
             unwritten: None,
             retried: Instant::now(),
             said: String::new(),
+            write_failed: None,
         }
     }
 
@@ -222,6 +228,7 @@ impl Node {
         let Err(error) = done else {
             return;
         };
+        self.write_failed = Some(Instant::now());
         let text = error.to_string();
         if text != self.said {
             tracing::error!(%error, "the state directory cannot be written; trying again");
@@ -295,6 +302,8 @@ impl Node {
 
     /// Tells the session what is seen: at once when something changed, at times when only numbers did.
     fn tell(&mut self) {
+        // A failed write is retried, so an error that lasts is recent.
+        let failing = self.write_failed.is_some_and(|at| at.elapsed() < 5 * RETRY);
         let status = proto::Status {
             desired_revision: self.store.desired().map_or(0, |desired| desired.revision),
             pools: self.storage.pools(),
@@ -310,6 +319,8 @@ impl Node {
                 .unwrap_or_default(),
             searched: self.storage.is_searched(),
             snapshots: self.storage.snapshot_copies(),
+            state_directory: Some(self.state_space.report(if failing { &self.said } else { "" })),
+            ublk_exhausted: transports::is_ublk_exhausted(),
             // The session knows.
             believed: String::new(),
             revoked: Vec::new(),
@@ -445,6 +456,9 @@ fn without_numbers(status: &proto::Status) -> proto::Status {
     for mount in &mut status.mounts {
         mount.free_bytes = 0;
     }
+    if let Some(directory) = &mut status.state_directory {
+        directory.free_bytes = 0;
+    }
     for pool in &mut status.pools {
         pool.free_bytes = 0;
         pool.metadata_used_bytes = 0;
@@ -457,6 +471,10 @@ fn without_numbers(status: &proto::Status) -> proto::Status {
     }
     for engine in &mut status.engines {
         engine.counters = None;
+        engine.io_wait_seconds = 0;
+        for fault in &mut engine.faults {
+            (fault.latency_ms, fault.fastest_ms) = (0, 0);
+        }
         for progress in &mut engine.syncing {
             (progress.total_bytes, progress.done_bytes) = (0, 0);
         }

@@ -12,6 +12,7 @@ mod local_api;
 mod main_loop;
 pub mod quarantine;
 pub mod session;
+mod state_space;
 pub mod storage;
 pub mod timeline;
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use stor_device::blockdev::Claim;
 use stor_proto::satellite as proto;
-use stor_replication::ids::{Epoch, ReplicaId, VolumeId};
+use stor_replication::ids::{Epoch, Milestone, ReplicaId, VolumeId};
 use stor_replication::volume_row::Change;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -63,7 +63,19 @@ struct Running {
     greeted: bool,
     configured: Option<engine_control::Config>,
     report: Option<engine_control::Report>,
+    /// What it announced in its hello.
+    features: engine_control::Features,
+    /// When it last reported, or said hello.
+    reported_at: Instant,
     watcher: AbortHandle,
+}
+
+impl Running {
+    /// When it counts as hung, unless it reports before. `None` for an engine that sends no heartbeats.
+    fn unresponsive_at(&self) -> Option<Instant> {
+        let beats = self.features.contains(engine_control::Features::HEARTBEAT);
+        beats.then(|| self.reported_at + 3 * engine_control::HEARTBEAT)
+    }
 }
 
 impl Drop for Running {
@@ -179,6 +191,8 @@ pub(super) struct VolumeTask {
     ask_not_before: Instant,
     refused: String,
     clean: Option<Epoch>,
+    /// The milestone that the engine of this epoch reported when it stopped.
+    final_milestone: (Epoch, Milestone),
     given_up: Option<Epoch>,
     links: u64,
     dial_at: Option<Instant>,
@@ -239,6 +253,7 @@ impl VolumeTask {
             ask_not_before: now,
             refused: String::new(),
             clean: None,
+            final_milestone: Default::default(),
             given_up: None,
             links: 0,
             dial_at: None,
@@ -282,7 +297,12 @@ impl VolumeTask {
             .device_since()
             .map(|since| since + DEVICE_IS_SLOW)
             .filter(|at| *at > Instant::now());
-        let wake = [until, slow].into_iter().flatten().min();
+        let hung = self
+            .running
+            .as_ref()
+            .and_then(Running::unresponsive_at)
+            .filter(|at| *at > Instant::now());
+        let wake = [until, slow, hung].into_iter().flatten().min();
         tokio::select! {
             changed = self.wanted.changed() => if changed.is_ok() { Event::Wanted } else { Event::AgentEnds },
             changed = self.halt.changed() => if changed.is_ok() { Event::Mode } else { Event::AgentEnds },

@@ -2,7 +2,7 @@
 
 use stor_device::{Buf, BufPool, Shared};
 use stor_replication::body::Body;
-use stor_replication::wire::{Framed, HEADER, Header, Kind, WireError};
+use stor_replication::wire::{Features, Framed, HEADER, Header, Kind, WireError};
 
 use crate::payload::Data;
 
@@ -30,6 +30,8 @@ pub(super) struct Frames {
     head: [u8; HEADER],
     have: usize,
     partial: Option<(Partial, Buf)>,
+    /// From the last header; `None` before the first.
+    pub(super) features: Option<Features>,
 }
 
 impl Frames {
@@ -38,6 +40,7 @@ impl Frames {
             head: [0; HEADER],
             have: 0,
             partial: None,
+            features: None,
         }
     }
 
@@ -91,6 +94,7 @@ impl Frames {
                     Framed::try_from(&self.head)?
                 }
             };
+            self.features = Some(framed.features);
             if framed.payload == 0 {
                 messages.push((framed.header, Body::None));
             } else {

@@ -23,7 +23,7 @@ use std::io;
 use stor_device::{Buf, BufPool, Completion, Fd, Outcome, Piece, Reactor};
 use stor_pki::Wire;
 use stor_replication::body::Body;
-use stor_replication::wire::{HEADER, Header, WireError, crc32c};
+use stor_replication::wire::{Features, HEADER, Header, WireError, crc32c};
 use thiserror::Error;
 
 pub(crate) use self::frames::Messages;
@@ -148,6 +148,11 @@ impl Channel {
     /// The node at the other end, once that is known: then the connection can be used.
     pub(crate) fn peer(&self) -> Option<&str> {
         self.peer.as_deref()
+    }
+
+    /// The features that both ends support; `None` until the peer has sent a message.
+    pub(crate) fn features(&self) -> Option<Features> {
+        self.frames.features
     }
 
     /// A receive completed: appends the messages it brought and goes on receiving. There may be something to send then.

@@ -190,8 +190,13 @@ pub fn change_message(volume: VolumeId, change: &Change) -> Result<proto::Change
         Change::Restart { expect, .. } => Message::Restart(proto::Restart {
             expect_epoch: expect.0,
         }),
-        Change::Detach { expect, clean } => Message::Detach(proto::Detach {
+        Change::Detach {
+            expect,
+            clean,
+            milestone,
+        } => Message::Detach(proto::Detach {
             expect_epoch: expect.0,
+            milestone: milestone.0,
             clean: *clean,
         }),
         Change::Remove {

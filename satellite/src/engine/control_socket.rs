@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use stor_device::{Reactor, Waker, fd_passing};
 use stor_host::log_limit::LogLimiter;
-use stor_replication::ids::{Epoch, VolumeId};
+use stor_replication::ids::{Epoch, Milestone, VolumeId};
 use thiserror::Error;
 
 use super::Args;
 use super::event_loop::now;
-use crate::engine_control::{Config, FromEngine, MAX_MESSAGE, Report, ToEngine};
+use crate::engine_control::{Config, Features, FromEngine, MAX_MESSAGE, Report, ToEngine};
 use crate::peer_tls::{IdentityFile, Peers};
 
 /// Messages of the agent not yet taken by the engine; more stay in the socket.
@@ -183,8 +183,8 @@ impl AgentLink {
     }
 
     /// Says the last word, and waits a moment for an agent to hear it.
-    pub(super) fn stopped(&self, clean: bool) {
-        self.lock().stopped = Some(FromEngine::Stopped { clean });
+    pub(super) fn stopped(&self, clean: bool, milestone: Milestone) {
+        self.lock().stopped = Some(FromEngine::Stopped { clean, milestone });
         self.wake();
         let until = Instant::now() + Duration::from_secs(2);
         while !self.lock().stopped_sent && Instant::now() < until {
@@ -280,6 +280,7 @@ impl Thread {
             volume: self.volume,
             epoch,
             forwards,
+            features: Features::SUPPORTED,
         })?;
         let fds: Vec<_> = self.fuse.iter().map(OwnedFd::as_fd).collect();
         self.agent = None;
@@ -362,6 +363,7 @@ impl Thread {
                     volume: self.volume,
                     epoch: state.epoch,
                     forwards: state.forwards,
+                    features: Features::SUPPORTED,
                 });
             }
             if std::mem::take(&mut state.report_due) {

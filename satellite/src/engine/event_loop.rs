@@ -70,6 +70,8 @@ pub(super) struct Shell {
     pub(super) host_stirred: Vec<u64>,
     pub(super) commands: Vec<Command<Data>>,
     pub(super) links: HashMap<u64, Link>,
+    /// Why the last connection to each replica failed.
+    pub(super) link_errors: HashMap<ReplicaId, String>,
     /// Links with something to send.
     pub(super) stirred: Vec<u64>,
     pub(super) export: Export,
@@ -169,6 +171,7 @@ impl Shell {
             host_stirred: Vec::new(),
             commands: Vec::new(),
             links: HashMap::new(),
+            link_errors: HashMap::new(),
             stirred: Vec::new(),
             export,
             listener,
@@ -206,7 +209,7 @@ impl Shell {
                     self.last_answers();
                     self.last_words();
                     inherited_client::forget(&self.control);
-                    self.agent.stopped(clean);
+                    self.agent.stopped(clean, self.engine.least_milestone());
                     tracing::info!(clean, "engine ends");
                     return Ok(());
                 }
@@ -393,11 +396,7 @@ impl Shell {
                 }
             }
             Command::Connect { replica, link } => self.connect(replica, link),
-            Command::Disconnect { link, .. } => {
-                if let Some(link) = self.links.remove(&link.0) {
-                    self.reactor.close(link.fd);
-                }
-            }
+            Command::Disconnect { link, .. } => self.disconnect(link),
             Command::Propose { proposal, change } => {
                 tracing::info!(proposal, ?change, "asks the catalogue");
                 self.agent

@@ -18,15 +18,12 @@ pub(super) struct Link {
 
 impl Shell {
     pub(super) fn connect(&mut self, replica: ReplicaId, link: LinkId) {
-        let address = self
-            .config
-            .addresses
-            .iter()
-            .find(|(of, _)| *of == replica)
-            .map(|(_, address)| address);
+        let address = self.address_of(replica);
         // Names were resolved when the configuration came.
         let Some(address) = address.and_then(|address| address.parse::<SocketAddr>().ok()) else {
             // The engine finds the attempt silent and tries again.
+            self.link_errors
+                .insert(replica, "the address is unknown or cannot be resolved".to_owned());
             return tracing::debug!(%replica, link = link.0, "its node's address is not known");
         };
         let fd = self.reactor.connect(address, CONNECT | link.0);
@@ -60,7 +57,7 @@ impl Shell {
                 }
             }
             Err(error) => {
-                tracing::debug!(%replica, %error, "no connection");
+                self.note_link_error(replica, &error.to_string());
                 self.links.remove(&id);
                 self.step(Event::Lost {
                     replica,
@@ -92,7 +89,11 @@ impl Shell {
         let replica = link.replica;
         let Some(channel) = &mut link.channel else { return };
         let mut messages = Vec::new();
+        let first = channel.features().is_none();
         let received = channel.received(completion, &mut self.reactor, &self.pool, &mut messages);
+        if let Some(features) = channel.features().filter(|_| first) {
+            tracing::debug!(%replica, ?features, "features shared with a replica");
+        }
         if channel.has_more() && !self.stirred.contains(&id) {
             self.stirred.push(id);
         }
@@ -109,12 +110,43 @@ impl Shell {
         }
     }
 
+    /// Closes a connection that the state machine has given up.
+    pub(super) fn disconnect(&mut self, id: LinkId) {
+        let Some(link) = self.links.remove(&id.0) else {
+            return;
+        };
+        match link.channel.as_ref().map(Channel::peer) {
+            None => self.note_link_error(link.replica, "connection timed out"),
+            Some(None) => self.note_link_error(link.replica, "TLS handshake timed out"),
+            Some(Some(_)) => {
+                let why = "connected, but the replica was not opened";
+                self.link_errors.insert(link.replica, why.to_owned());
+            }
+        }
+        self.reactor.close(link.fd);
+    }
+
+    pub(super) fn address_of(&self, replica: ReplicaId) -> Option<&str> {
+        let mut addresses = self.config.addresses.iter();
+        addresses
+            .find(|(of, _)| *of == replica)
+            .map(|(_, address)| address.as_str())
+    }
+
+    fn note_link_error(&mut self, replica: ReplicaId, why: &str) {
+        // A replica is dialled for as long as the volume is attached, so the log is rate limited.
+        if let Some(times) = self.quiet.admit(now().0, &format!("{replica} {why}")) {
+            let address = self.address_of(replica).unwrap_or_default();
+            tracing::info!(%replica, address, why, times, "connection to a replica lost");
+        }
+        self.link_errors
+            .retain(|id, _| self.engine.row().replicas.contains_key(id));
+        self.link_errors.insert(replica, why.to_owned());
+    }
+
     pub(super) fn link_lost(&mut self, id: u64, why: &str) {
         if let Some(link) = self.links.remove(&id) {
-            // One that takes connections and ends them is dialled for as long as the volume is attached.
-            if let Some(times) = self.quiet.admit(now().0, &format!("{} {why}", link.replica)) {
-                tracing::info!(replica = %link.replica, why, times, "connection to a replica lost");
-            }
+            self.note_link_error(link.replica, why);
             self.reactor.close(link.fd);
             self.step(Event::Lost {
                 replica: link.replica,

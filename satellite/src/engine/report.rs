@@ -1,11 +1,13 @@
 //! What an engine tells its agent of itself.
 
-use stor_replication::engine::State;
+use stor_replication::engine::{ReplicaFault, State};
 use stor_replication::time::Time;
 
 use super::event_loop::Shell;
 use super::role::Core;
-use crate::engine_control::{Counters, Progress, Report, Scrub, State as ToldState};
+use crate::engine_control::{
+    Counters, Fault, Features, HEARTBEAT, Progress, Report, Scrub, State as ToldState,
+};
 
 impl Shell {
     /// Since which revision of the catalogue nobody's I/O is done but that of the guests it names: nothing of others is under way
@@ -26,6 +28,22 @@ impl Shell {
         } else {
             0
         }
+    }
+
+    fn faults(&self, now: Time) -> Vec<Fault> {
+        let fault = |(replica, kind)| {
+            let error = self
+                .link_errors
+                .get(&replica)
+                .filter(|_| kind == ReplicaFault::Unreachable);
+            Fault {
+                replica,
+                kind,
+                address: self.address_of(replica).unwrap_or_default().to_owned(),
+                error: error.cloned().unwrap_or_default(),
+            }
+        };
+        self.engine.replica_faults(now).into_iter().map(fault).collect()
     }
 
     pub(super) fn report(&self, now: Time) -> Report {
@@ -75,6 +93,13 @@ impl Shell {
                 cursor: scrub.cursor,
                 waits: scrub.waits.unwrap_or_default(),
             }),
+            faults: self.faults(now),
+            io_wait_seconds: u32::try_from(self.engine.longest_wait(now).as_secs()).unwrap_or(u32::MAX),
+            heartbeat: if self.config.features.contains(Features::HEARTBEAT) {
+                now.0.as_secs() / HEARTBEAT.as_secs()
+            } else {
+                0
+            },
         }
     }
 }

@@ -1,9 +1,11 @@
 //! What does a client's requests: the volume's engine, or on a guest's node the way to it.
 
+use std::time::Duration;
+
 use stor_replication::engine::{
-    Command, Counters, Engine, Event, Progress, ScrubStatus, SnapshotStage, State,
+    Command, Counters, Engine, Event, Progress, ReplicaFault, ScrubStatus, SnapshotStage, State,
 };
-use stor_replication::ids::SnapshotId;
+use stor_replication::ids::{Milestone, ReplicaId, SnapshotId};
 use stor_replication::time::Time;
 use stor_replication::volume_row::VolumeRow;
 
@@ -71,6 +73,28 @@ impl Core {
         match self {
             Self::Engine(engine) => engine.scrub(),
             Self::Forwarder(_) => None,
+        }
+    }
+
+    pub(super) fn least_milestone(&self) -> Milestone {
+        match self {
+            Self::Engine(engine) => engine.least_milestone(),
+            Self::Forwarder(_) => Milestone(0),
+        }
+    }
+
+    pub(super) fn replica_faults(&self, now: Time) -> Vec<(ReplicaId, ReplicaFault)> {
+        match self {
+            Self::Engine(engine) => engine.replica_faults(now),
+            Self::Forwarder(_) => Vec::new(),
+        }
+    }
+
+    /// A forwarder's requests are timed by the engine that serves them, or it reports itself suspended.
+    pub(super) fn longest_wait(&self, now: Time) -> Duration {
+        match self {
+            Self::Engine(engine) => engine.longest_wait(now),
+            Self::Forwarder(_) => Duration::ZERO,
         }
     }
 

@@ -147,6 +147,12 @@ impl Loop<'_> {
             }
             Done::Grown(size, outcome) => {
                 served.growing = false;
+                served.grow_error = outcome
+                    .as_ref()
+                    .err()
+                    .map(ToString::to_string)
+                    .unwrap_or_default();
+                self.changed = true;
                 match outcome {
                     Ok(()) => self.step(key, Event::Grown { size }),
                     // Tried again with the next list of what is wanted, or when the pool is looked at.

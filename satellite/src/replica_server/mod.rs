@@ -32,7 +32,7 @@ use stor_device::{ReactorError, Waker};
 use thiserror::Error;
 
 use stor_attach_token::Keyring;
-use stor_replication::ids::{CacheId, Epoch, Lineage, ReplicaId, SnapshotId, View, VolumeId};
+use stor_replication::ids::{CacheId, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::metadata_format::Superblock;
 
 use crate::desired::snapshots::CopyKey;
@@ -106,6 +106,8 @@ pub struct ReplicaReport {
     pub mended: String,
     /// When, seconds since 1970.
     pub mended_at: u64,
+    /// Why the last attempt to enlarge it failed; empty if it did not.
+    pub grow_error: String,
 }
 
 impl ReplicaReport {
@@ -136,6 +138,8 @@ pub struct About {
     pub lineage: Lineage,
     /// In-sync set of the view; empty: it is no member of any.
     pub in_sync: Vec<ReplicaId>,
+    /// The last milestone that it has stored. Zero while an engine is connected, because changes are not reported.
+    pub milestone: Milestone,
 }
 
 impl From<&Superblock> for About {
@@ -145,6 +149,7 @@ impl From<&Superblock> for About {
             size: superblock.size,
             lineage: superblock.lineage,
             in_sync: superblock.in_sync.clone(),
+            milestone: superblock.milestone,
         }
     }
 }

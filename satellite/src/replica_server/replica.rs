@@ -79,6 +79,8 @@ pub(super) struct Served {
     keeper: Keeper,
     /// Its files are being made larger.
     pub(super) growing: bool,
+    /// Why the last attempt to enlarge it failed; empty if it did not.
+    pub(super) grow_error: String,
     /// What of its metadata was damaged when it was opened, in words.
     pub(super) mended: String,
     /// When it was opened, seconds since 1970.
@@ -152,6 +154,7 @@ impl Served {
             fillings: Fillings::default(),
             keeper: Keeper::new(pre_sync),
             growing: false,
+            grow_error: String::new(),
             mended: String::new(),
             opened_at: Seconds::now().0,
             failures: LogLimiter::default(),

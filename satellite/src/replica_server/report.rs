@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 
-use stor_replication::ids::{Epoch, View};
+use stor_replication::ids::{Epoch, Milestone, View};
 
 use super::event_loop::{Key, Loop, Slot};
 use super::replica::Served;
@@ -77,6 +77,10 @@ fn report(key: Key, slot: &Slot, trouble: Option<&ReplicaState>) -> ReplicaRepor
             Slot::Served(served) => served.mended.clone(),
             Slot::Making(_) | Slot::Failed { .. } => String::new(),
         },
+        grow_error: match slot {
+            Slot::Served(served) => served.grow_error.clone(),
+            Slot::Making(_) | Slot::Failed { .. } => String::new(),
+        },
         mended_at: match slot {
             Slot::Served(served) => served.opened_at,
             Slot::Making(_) | Slot::Failed { .. } => 0,
@@ -90,10 +94,14 @@ fn about(slot: &Slot) -> Option<About> {
         return None;
     };
     let size = served.core().size();
-    Some(About {
+    let mut about = About {
         size,
         ..About::from(served.core().superblock())
-    })
+    };
+    if !served.conns.is_empty() {
+        about.milestone = Milestone(0);
+    }
+    Some(about)
 }
 
 /// What of a report can change by a step; without what would have to be copied.

@@ -445,6 +445,7 @@ impl World {
         Change::Detach {
             expect: Epoch(expect),
             clean,
+            milestone: Milestone(0),
         }
     }
 }

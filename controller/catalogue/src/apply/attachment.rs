@@ -1,6 +1,6 @@
 //! Attaching and detaching a volume on request of a user or the reconciler.
 
-use stor_replication::ids::{Epoch, VolumeId};
+use stor_replication::ids::{Epoch, Milestone, VolumeId};
 use stor_replication::volume_row::{Change, VolumeRow, decide};
 
 use super::deferred_delete::wanted;
@@ -129,7 +129,11 @@ impl Apply<'_> {
         if volume.row.owner.is_none() {
             return Ok(Outcome::Unchanged);
         }
-        let change = Change::Detach { expect, clean: false };
+        let change = Change::Detach {
+            expect,
+            clean: false,
+            milestone: Milestone(0),
+        };
         let row = decide(&volume.row, &change).map_err(|refusal| refused(&volume, refusal))?;
         let detaching = volume.attachment.as_ref().is_some_and(|a| a.detaching);
         if !force && detaching {

@@ -1,6 +1,7 @@
 //! Applies a command: load the rows it touches, decide, write. Every refusal comes before the first write,
 //! which is also what makes [`check`] (a dry run) possible: it stops where writing would begin.
 
+mod accept_rollback;
 mod api_token;
 mod attachment;
 mod audit;
@@ -294,6 +295,11 @@ impl Apply<'_> {
             Action::TrustVolumes { volumes } => Box::pin(self.trust_volumes(volumes)),
             Action::SettleHistory { history } => Box::pin(self.settle_history(*history)),
             Action::AdoptVolume(adoption) => Box::pin(self.adopt_volume(adoption)),
+            Action::AcceptRollback {
+                volume,
+                expect,
+                replica,
+            } => Box::pin(self.accept_rollback(*volume, *expect, *replica)),
             Action::PlaceReplica {
                 volume,
                 placement,

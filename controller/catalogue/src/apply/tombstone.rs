@@ -2,7 +2,7 @@
 //! node removes its files when it hears of it, and the tombstone goes with them, or with the node or pool when that
 //! is given up.
 
-use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
 use stor_replication::volume_row::{Change, decide};
 
 use super::node::count;
@@ -44,6 +44,7 @@ impl Apply<'_> {
         let change = Change::Detach {
             expect: force.expect,
             clean: false,
+            milestone: Milestone(0),
         };
         if volume.row.owner.is_some() {
             decide(&volume.row, &change).map_err(|refusal| Refused::View {

@@ -1,11 +1,12 @@
 //! Who has a volume and which replicas are in sync. The decisions are `stor_replication::volume_row::decide`, the
 //! very function the simulation runs; here they are loaded, stored and told.
 
-use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
 use stor_replication::volume_row::{Change, Member, MemberState, Refusal, VolumeRow, decide};
 
 use super::{Apply, Done, Weight};
 use crate::command::Purpose;
+use crate::feature_version::FAULT_RECOVERY;
 use crate::outcome::{Kind, Object, Outcome, Refused};
 use crate::query::integer;
 use crate::row::Volume;
@@ -33,7 +34,7 @@ impl Apply<'_> {
             }
             .into());
         }
-        if let (Some(is), Change::Detach { expect, clean }) = (volume.guests.get(caller), change)
+        if let (Some(is), Change::Detach { expect, clean, .. }) = (volume.guests.get(caller), change)
             && is.number == expect.0
         {
             return self.guest_ended(&volume, (caller, is), *clean).await;
@@ -45,6 +46,15 @@ impl Apply<'_> {
             }
             Some(_) => {}
         }
+        // Older controllers ignore the milestone of a detach, and every controller must store the same row.
+        let change = &match *change {
+            Change::Detach { expect, clean, .. } if self.level < FAULT_RECOVERY => Change::Detach {
+                expect,
+                clean,
+                milestone: Milestone(0),
+            },
+            _ => change.clone(),
+        };
         let mut row = decide(&volume.row, change).map_err(|refusal| refused(&volume, refusal))?;
         let snapshot = self.check_snapshot(&volume, change).await?;
         Self::check_scrub(&volume, change)?;

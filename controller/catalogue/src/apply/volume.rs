@@ -1,6 +1,6 @@
 //! Volumes: made, found ready, removed.
 
-use stor_replication::ids::{ReplicaId, VolumeId};
+use stor_replication::ids::{Milestone, ReplicaId, VolumeId};
 use stor_replication::volume_row::{Change, MemberState, decide};
 
 use super::deferred_delete::wanted;
@@ -147,6 +147,7 @@ impl Apply<'_> {
             let change = Change::Detach {
                 expect: volume.row.view.epoch,
                 clean: false,
+                milestone: Milestone(0),
             };
             let row = decide(&volume.row, &change).map_err(|refusal| Refused::View {
                 refusal,

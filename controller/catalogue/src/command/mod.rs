@@ -466,6 +466,16 @@ pub enum Action {
     },
     /// Makes the row of a volume what its replicas say.
     AdoptVolume(Adoption),
+    /// Continues a detached volume from a rolled-back replica, giving up the later writes. Not before
+    /// [`crate::feature_version::FAULT_RECOVERY`].
+    AcceptRollback {
+        /// Volume.
+        volume: VolumeId,
+        /// Revision of its row.
+        expect: u64,
+        /// The in-sync replica whose data counts; all others are rebuilt from it.
+        replica: ReplicaId,
+    },
     /// A further replica of a volume, which may be in use.
     PlaceReplica {
         /// Volume.

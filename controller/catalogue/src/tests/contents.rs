@@ -1,6 +1,6 @@
 //! Whether a volume is blank, so that a file system may be made on it; its properties and limits.
 
-use stor_replication::ids::SnapshotId;
+use stor_replication::ids::{Milestone, SnapshotId};
 
 use super::*;
 
@@ -23,6 +23,7 @@ fn detach(n: u128, node: &str, epoch: u64) -> Action {
     let clean = Change::Detach {
         expect: Epoch(epoch),
         clean: true,
+        milestone: Milestone(0),
     };
     change(n, clean, node)
 }

@@ -6,7 +6,7 @@ use sqlx::{Connection, SqliteConnection};
 use stor_catalogue::command::*;
 use stor_catalogue::row::{self, VolumePhase};
 use stor_catalogue::{MIGRATOR, Outcome, Reply, apply, check, load};
-use stor_replication::ids::{ConfigSeq, Epoch, Lineage, ReplicaId, SnapshotId, View, VolumeId};
+use stor_replication::ids::{ConfigSeq, Epoch, Lineage, Milestone, ReplicaId, SnapshotId, View, VolumeId};
 use stor_replication::volume_row::Change;
 use uuid::Uuid;
 
@@ -255,6 +255,7 @@ pub(crate) async fn with_snapshot() -> Catalogue {
     let detach = Change::Detach {
         expect: Epoch(1),
         clean: true,
+        milestone: Milestone(0),
     };
     row(c.run(change_of(1, detach)).await);
     c

@@ -104,6 +104,7 @@ async fn a_guest_goes_by_its_own_word() {
     let ended = |number| Change::Detach {
         expect: Epoch(number),
         clean: true,
+        milestone: Milestone(0),
     };
     let other = c.run(change(1, ended(number + 1), "s1")).await.unwrap_err();
     assert!(matches!(
@@ -130,6 +131,7 @@ async fn when_its_owner_goes_a_guest_has_it_under_a_new_epoch() {
     let ended = Change::Detach {
         expect: Epoch(1),
         clean: true,
+        milestone: Milestone(0),
     };
     assert_eq!(row(c.run(change(1, ended, "k1")).await).owner, None);
     // Until one of them has it, nobody else gets in between.
@@ -216,6 +218,7 @@ async fn who_is_cut_off_is_listed_until_nothing_of_it_can_be_done() {
     let ended = Change::Detach {
         expect: Epoch(other),
         clean: false,
+        milestone: Milestone(0),
     };
     row(c.run(change(1, ended, "s2")).await);
     let volume = c.volume("v1").await;
@@ -254,6 +257,7 @@ async fn a_detach_is_not_lost_when_the_guest_takes_over_meanwhile() {
         let ended = Change::Detach {
             expect: Epoch(1),
             clean: true,
+            milestone: Milestone(0),
         };
         row(c.run(change(1, ended, "k1")).await);
         let succeeds = to(&mut c, "s1", succeed(1)).await;

@@ -245,6 +245,7 @@ async fn what_is_in_use_stays() {
             Change::Detach {
                 expect: Epoch(1),
                 clean: true,
+                milestone: Milestone(0),
             },
             "k1",
         ))

@@ -1,6 +1,6 @@
 //! Snapshots: made together, failed together, removed with their last copy; volumes made of them.
 
-use stor_replication::ids::SnapshotId;
+use stor_replication::ids::{Milestone, SnapshotId};
 use stor_replication::volume_row::SnapshotTrouble;
 
 use super::fixture::{ask, attached, change_of, of, ready, view, with_snapshot};
@@ -161,6 +161,7 @@ async fn a_volume_is_deleted_before_its_snapshots() {
     let ended = Change::Detach {
         expect: Epoch(2),
         clean: true,
+        milestone: Milestone(0),
     };
     row(c.run(change_of(1, ended)).await);
     assert_eq!(c.run(retire()).await, Ok(Outcome::Changed));

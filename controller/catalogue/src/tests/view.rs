@@ -247,6 +247,7 @@ async fn healing_gives_way_to_users() {
             Change::Detach {
                 expect: Epoch(2),
                 clean: false,
+                milestone: Milestone(0),
             },
             "k1",
         ))
@@ -330,4 +331,32 @@ async fn a_node_has_no_more_volumes_than_it_may() {
     };
     assert_eq!(c.run(fenced).await, Ok(Outcome::Changed));
     row(c.run(asked(3, 0, false)).await);
+}
+
+#[tokio::test]
+async fn a_detach_stores_its_milestone_once_every_controller_does() {
+    use crate::feature_version::FAULT_RECOVERY;
+    let mut c = with_volume().await;
+    c.run(Action::InitCluster {
+        id: Uuid::from_u128(5),
+    })
+    .await
+    .unwrap();
+    for (epoch, (level, told, stored)) in (0..).zip([
+        (FAULT_RECOVERY - 1, 7, 0),
+        (FAULT_RECOVERY, 7, 7),
+        (FAULT_RECOVERY, 0, 7),
+    ]) {
+        c.run(Action::RaiseLevel { to: level }).await.unwrap();
+        row(c.run(Action::Attach(attach(1, "k1", epoch))).await);
+        let detach = Change::Detach {
+            expect: Epoch(epoch + 1),
+            clean: true,
+            milestone: Milestone(told),
+        };
+        assert_eq!(
+            row(c.run(change(1, detach, "k1")).await).milestone(),
+            Milestone(stored)
+        );
+    }
 }

@@ -4,6 +4,7 @@
 //! can be stale by the time it is applied; the operation then starts over, a limited number of times.
 //! Nothing here knows HTTP: REST handlers and reconcilers call the same functions.
 
+pub mod accept_rollback;
 mod class_change;
 mod error;
 pub mod lookup;

@@ -176,7 +176,10 @@ fn steps(volume: &row::Volume, spec: &ReplicaSpec, placement: &Placement) -> Vec
 pub(super) fn refuse_loss(volume: &row::Volume, gone: &[ReplicaId], look: &Look) -> Result<()> {
     let stays = |one: &stor_api::objects::Replica| gone.iter().all(|gone| gone.0 != one.id);
     let good = |one: &stor_api::objects::Replica| {
-        stays(one) && one.state == stor_api::objects::ReplicaState::InSync && !one.leaving
+        stays(one)
+            && one.state == stor_api::objects::ReplicaState::InSync
+            && !one.leaving
+            && !status::is_rolled_back(volume, ReplicaId(one.id), &look.seen)
     };
     let members = gone.iter().filter_map(|gone| volume.row.replicas.get(gone));
     // One that is behind may be all that is left.

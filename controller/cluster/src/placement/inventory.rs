@@ -20,6 +20,7 @@ pub fn nodes(nodes: &[row::Node], pools: &[row::Pool], tenants: &[Tenant], seen:
         name: node.name.clone(),
         diskless: node.kind == NodeKind::Diskless,
         online: seen.online(&node.name),
+        unreachable: seen.overdue.unreachable.contains(&node.name),
         barred: node.leaving.map(|leaving| {
             match leaving {
                 Leaving::Drain => "the node is being drained",

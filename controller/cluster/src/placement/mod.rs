@@ -79,6 +79,9 @@ pub struct Node {
     pub diskless: bool,
     /// Its satellite is connected.
     pub online: bool,
+    /// An engine has been unable to reach its data port. Other nodes are preferred; it is not excluded, because the
+    /// fault may be on the engine's side.
+    pub unreachable: bool,
     /// Why nothing is placed there, whatever its pools are like.
     pub barred: Option<String>,
     /// For `spread` and `together`.

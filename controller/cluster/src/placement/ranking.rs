@@ -20,8 +20,14 @@ pub(super) struct Candidate<'a> {
 
 impl Candidate<'_> {
     /// What speaks for others, the most important first.
-    pub(super) fn load(&self) -> (bool, bool, u64, u64) {
-        (self.avoided, !self.copied, self.fill, self.pool.replicas)
+    pub(super) fn load(&self) -> (bool, bool, bool, u64, u64) {
+        (
+            self.node.unreachable,
+            self.avoided,
+            !self.copied,
+            self.fill,
+            self.pool.replicas,
+        )
     }
 
     pub(super) fn property(&self, key: Option<&String>) -> &str {
@@ -49,7 +55,13 @@ pub(super) fn choose<'c, 'a>(wish: &Wish, admitted: &'c [Candidate<'a>]) -> Vec<
             let place = set.first().map(|one| one.property(wish.together.as_ref()));
             let elsewhere = near.is_some() && place != near.map(String::as_str);
             let away = sum(|one| u64::from(!one.copied));
-            (elsewhere, away, sum(|one| one.fill), sum(|one| one.pool.replicas))
+            (
+                elsewhere,
+                sum(|one| u64::from(one.node.unreachable)),
+                away,
+                sum(|one| one.fill),
+                sum(|one| one.pool.replicas),
+            )
         };
         let better = choice.len() > best.len() || choice.len() == best.len() && load(&choice) < load(&best);
         if better {

@@ -29,6 +29,7 @@ fn node(name: &str, properties: &[(&str, &str)]) -> Node {
         name: name.into(),
         diskless: false,
         online: true,
+        unreachable: false,
         barred: None,
         properties: properties
             .iter()

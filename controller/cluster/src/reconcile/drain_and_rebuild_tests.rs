@@ -130,6 +130,7 @@ pub(super) fn inventory() -> Vec<placement::Node> {
         name: name.into(),
         diskless: false,
         online: true,
+        unreachable: false,
         barred: None,
         properties: BTreeMap::new(),
         pools: vec![placement::Pool {

@@ -23,6 +23,7 @@ mod scrubs;
 mod snapshots;
 #[cfg(test)]
 pub(crate) mod tests;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -82,6 +83,7 @@ async fn lead(cluster: &Cluster, leadership: &mut watch::Receiver<Leadership>) {
     let mut mended = Mended::default();
     let mut evened: Option<Instant> = None;
     let mut clones = Clones::default();
+    let mut waits = waits::Scanner::default();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -101,6 +103,9 @@ async fn lead(cluster: &Cluster, leadership: &mut watch::Receiver<Leadership>) {
         match clones.tend(cluster).await {
             Ok(()) | Err(Trouble::NotLeader) => {}
             Err(error) => tracing::error!(error = %error, "looking for clones failed"),
+        }
+        if let Err(error) = waits.tend(cluster).await {
+            tracing::error!(error = %error, "the scan for overdue operations failed");
         }
         if evened.is_none_or(|at| at.elapsed() >= EVEN_OUT) {
             evened = Some(Instant::now());
@@ -155,6 +160,10 @@ async fn actions(
             unhealed.push(volume);
         }
     }
+    let rolled_back = waits::rolled_back(&mut look).await?;
+    healing.rolled_back = rolled_back.iter().map(|volume| volume.row.volume).collect();
+    unhealed.retain(|volume| !healing.rolled_back.contains(&volume.row.volume));
+    unhealed.extend(rolled_back);
     let attached = load::volumes_which(look.rows(), Which::Attached).await?;
     let mut being_healed = load::volumes_which(look.rows(), Which::Healing).await?;
     // By a row in doubt nothing is decided.

@@ -42,6 +42,8 @@ pub(super) struct Healing {
     quiet: BTreeMap<VolumeId, Quiet>,
     /// Nodes taken for lost: their replicas are not waited for.
     pub(super) gone: BTreeSet<String>,
+    /// Volumes with a rolled-back replica, which only an engine can remove from the in-sync set.
+    pub(super) rolled_back: BTreeSet<VolumeId>,
     /// Of these a snapshot is to be made, which needs an engine.
     snapping: BTreeSet<VolumeId>,
 }
@@ -142,7 +144,8 @@ impl Healing {
             let node = if fences {
                 fencer(volume, seen)
             } else {
-                healer(volume, seen, &self.gone, asked)
+                let needed = asked || self.rolled_back.contains(&volume.row.volume);
+                healer(volume, seen, &self.gone, needed)
             };
             let Some(node) = node else {
                 // Engines that were there meanwhile have failed at nothing: it is healed as soon as there is room.

@@ -175,6 +175,16 @@ impl Members for Service {
         Ok(Response::new(proto::LevelReply { newest }))
     }
 
+    async fn space(
+        &self,
+        request: Request<proto::SpaceRequest>,
+    ) -> Result<Response<proto::SpaceReply>, Status> {
+        Caller::require(&request, Role::Controller)?;
+        crate::state_space::measure(&self.cluster)
+            .await
+            .map(Response::new)
+    }
+
     async fn renew(
         &self,
         request: Request<proto::RenewRequest>,

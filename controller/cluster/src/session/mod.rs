@@ -312,9 +312,11 @@ impl Session<'_> {
                     status = stor_proto::satellite::Status {
                         desired_revision: status.desired_revision,
                         engines: status.engines,
+                        ublk_exhausted: status.ublk_exhausted,
                         history: status.history,
                         searched: status.searched,
                         believed: status.believed,
+                        state_directory: status.state_directory,
                         ..stor_proto::satellite::Status::default()
                     };
                 }

@@ -118,6 +118,7 @@ pub fn change(ask: &proto::ChangeView, caller: &str) -> Result<(VolumeId, Change
         Ask::Detach(detach) => Change::Detach {
             expect: Epoch(detach.expect_epoch),
             clean: detach.clean,
+            milestone: Milestone(detach.milestone),
         },
         Ask::Remove(remove) => Change::Remove {
             expect: view(remove.expect_epoch, remove.expect_config),

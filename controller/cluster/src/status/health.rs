@@ -64,7 +64,9 @@ pub fn status(facts: Facts<'_>) -> Status {
     checks.extend(super::duplicates::checks(&facts));
     checks.extend(pools(facts.pools));
     checks.extend(left_pools(facts.seen));
-    checks.extend(volumes(facts.rows, facts.volumes));
+    checks.extend(volumes(facts.rows, facts.volumes, facts.seen));
+    checks.extend(super::waits::checks(facts.rows, facts.seen));
+    checks.extend(super::state_directories::checks(facts.seen));
     checks.extend(scrubs::checks(facts.rows));
     checks.extend(recovery::checks(&facts));
     checks.extend(facts.authority.and_then(authority));
@@ -233,7 +235,13 @@ fn pools(pools: &[Pool]) -> Vec<Check> {
                 Severity::Error,
                 format!("pool {name} can't be used: {}", pool.error),
                 object,
-                "look at the pool's directory or volume group, and its disk, on the node; what its replicas need of it waits or fails",
+                &format!(
+                    "check the pool's directory or volume group, and its disk, on the node; if the disk is dead, install \
+                     a new one and run: storctl pool replace {} --node {}{}",
+                    pool.name,
+                    pool.node,
+                    if pool.kind == "file" { "" } else { " --device DEV" }
+                ),
             )),
             PoolState::Ready if pool.capacity_bytes > 0 => {
                 checks.extend(metadata(pool, &name, &object));
@@ -372,7 +380,7 @@ fn mend(replica: &Replica) -> String {
     )
 }
 
-fn volumes(rows: &[row::Volume], volumes: &[Volume]) -> Vec<Check> {
+fn volumes(rows: &[row::Volume], volumes: &[Volume], seen: &Observations) -> Vec<Check> {
     let mut checks = Vec::new();
     for (row, volume) in rows.iter().zip(volumes) {
         let object = format!("volume/{}", volume.name);
@@ -394,7 +402,16 @@ fn volumes(rows: &[row::Volume], volumes: &[Volume]) -> Vec<Check> {
         } else {
             "put right what is named, or delete the volume: another one is placed elsewhere".to_owned()
         };
+        // The cause of an overdue wait knows better what helps.
+        let cause = super::waits::overdue(row, seen)
+            .first()
+            .map(|wait| wait.remedy(row));
+        let redundant = volume
+            .replicas
+            .iter()
+            .all(|replica| replica.state == ReplicaState::InSync);
         let found = match volume.state {
+            VolumeState::Degraded if redundant => None,
             VolumeState::Degraded => Some((
                 "VOLUME_DEGRADED",
                 Severity::Warning,
@@ -439,7 +456,13 @@ fn volumes(rows: &[row::Volume], volumes: &[Volume]) -> Vec<Check> {
         };
         if let Some((code, severity, what, remedy)) = found {
             let message = format!("volume {} {what}: {}", volume.name, volume.reason);
-            checks.push(check(code, severity, message, object, remedy));
+            checks.push(check(
+                code,
+                severity,
+                message,
+                object,
+                cause.as_deref().unwrap_or(remedy),
+            ));
         }
         for replica in volume
             .replicas
@@ -488,7 +511,8 @@ fn left_behind(tombstones: &[Tombstone]) -> Vec<Check> {
             format!("pool {pool} on {node} still has {count} {replicas} not wanted any more: {why}"),
             format!("pool/{pool}/{node}"),
             &format!(
-                "start stor-satellite on the node; if it is gone for good: storctl node delete {node} --force"
+                "start stor-satellite on the node; if its disk is dead: storctl pool replace {pool} --node {node}; if \
+                 the node is gone for good: storctl node delete {node} --force"
             ),
         )
     };

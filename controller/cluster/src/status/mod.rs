@@ -9,12 +9,14 @@ mod node;
 mod recovery;
 mod scrubs;
 mod snapshot;
+mod state_directories;
 mod summary;
 #[cfg(test)]
 mod tests;
 mod tombstone;
 mod unknown_volumes;
 mod volume;
+mod waits;
 
 pub use fsck::{differences, place};
 pub use health::{Facts, status};
@@ -23,3 +25,4 @@ pub use snapshot::snapshot;
 pub use summary::volume_word;
 pub use tombstone::tombstone;
 pub use volume::{replicas, user_attachments, volume, volume_health};
+pub use waits::{is_rolled_back, scan_waits};

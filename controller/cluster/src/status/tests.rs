@@ -26,6 +26,7 @@ mod health;
 mod nodes;
 mod snapshots;
 mod volumes;
+mod waits;
 
 fn id() -> VolumeId {
     VolumeId(Uuid::from_u128(1))

@@ -226,6 +226,11 @@ fn replace(row: &row::Volume, id: ReplicaId) -> String {
 
 /// State of a volume and why it is not healthy.
 pub fn volume_health(row: &row::Volume, replicas: &[Replica], seen: &Observations) -> (VolumeState, String) {
+    super::waits::adjust(row, seen, replica_health(row, replicas, seen))
+}
+
+/// The same as far as its replicas and its engine's state tell.
+fn replica_health(row: &row::Volume, replicas: &[Replica], seen: &Observations) -> (VolumeState, String) {
     let waiting = |state: ReplicaState| -> String {
         let nodes: Vec<String> = replicas
             .iter()

@@ -36,6 +36,7 @@ fn node(name: &str, tags: &[&str]) -> placement::Node {
         name: name.into(),
         diskless: false,
         online: true,
+        unreachable: false,
         barred: None,
         properties: BTreeMap::new(),
         pools: tags.iter().enumerate().map(pool).collect(),

@@ -77,6 +77,7 @@ async fn a_volume_that_can_not_go_back_is_what_it_was() {
     let ended = Change::Detach {
         expect: view.epoch,
         clean: true,
+        milestone: Milestone(0),
     };
     row(c.run(change_of(1, ended)).await);
     let was = c.volume("v1").await;

@@ -6,7 +6,7 @@ use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::objects::{Attachment, AttachmentSpec, Page};
 use stor_api::problem::Problem;
-use stor_catalogue::command::{Attach, GuestChange, Purpose};
+use stor_catalogue::command::{Attach, GuestChange, Probe, Purpose};
 use stor_catalogue::load::{self, Which};
 use stor_catalogue::row::{Node, Volume, VolumePhase};
 use stor_catalogue::{Action, Outcome, Refused};
@@ -239,6 +239,15 @@ async fn draft(
                         .remedy("start stor-satellite on the node and check that it reaches a controller"),
                 );
             }
+            let ublk_exhausted = look
+                .seen
+                .node(&node.name)
+                .is_some_and(|heard| heard.ublk_exhausted);
+            let wanted = wanted.or_else(|| {
+                ublk_exhausted
+                    .then(|| instead_of_ublk(&node.transports))
+                    .flatten()
+            });
             choose_transport(&node, wanted)?
         }
     };
@@ -254,6 +263,12 @@ async fn draft(
         shared: spec.shared,
         most_volumes: spec.most_volumes,
     })
+}
+
+/// The best other transport that gives a block device. A socket is no substitute for one.
+fn instead_of_ublk(probes: &[Probe]) -> Option<String> {
+    let is_available = |name: &&str| probes.iter().any(|probe| probe.name == *name && probe.available);
+    ["nbd", "fuse"].into_iter().find(is_available).map(str::to_owned)
 }
 
 /// The one wanted, or the best the node has.
@@ -379,4 +394,23 @@ pub(super) async fn delete(
         Failure::conflict("busy", format!("the view of volume {name} changes all the time"))
             .remedy("ask again"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exhausted_ublk_driver_is_replaced_only_by_another_block_device() {
+        let instead = |available: &[&str]| {
+            instead_of_ublk(&TRANSPORTS.map(|name| Probe {
+                name: name.to_owned(),
+                available: available.contains(&name),
+                remedy: String::new(),
+            }))
+        };
+        assert_eq!(instead(&TRANSPORTS).as_deref(), Some("nbd"));
+        assert_eq!(instead(&["ublk", "fuse", "socket"]).as_deref(), Some("fuse"));
+        assert_eq!(instead(&["ublk", "socket"]), None);
+    }
 }

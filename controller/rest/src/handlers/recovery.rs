@@ -12,6 +12,7 @@ use stor_api::objects::{CatalogueInfo, Volume, VolumeAdoption};
 use stor_api::problem::Problem;
 use stor_catalogue::{Action, load, row};
 use stor_cluster::cluster::{Context, Look};
+use stor_cluster::operations::accept_rollback::accept_rollback;
 use stor_cluster::operations::lookup::need_volume;
 use stor_cluster::recovery::{self, Adopting, Cannot, Findings, Standing};
 use stor_cluster::status;
@@ -87,6 +88,10 @@ pub(super) async fn adopt(
         let mut look = ctx.look().await?;
         let (id, row) = chosen(&mut look, &name, spec.id.as_deref()).await?;
         if let Some(row) = row.as_ref().filter(|row| !row.doubt) {
+            if let Some((action, node)) = accept_rollback(row, &look.seen) {
+                drop(look);
+                return adopt_rolled_back(&ctx, &name, (action, node), force, manner.dry_run).await;
+            }
             lock(&ctx, row, look.end()).await?;
             continue;
         }
@@ -109,6 +114,43 @@ pub(super) async fn adopt(
         adopting.adoption.tenant.clone_from(&spec.tenant);
         return carry_out(&ctx, &name, adopting, force, manner.dry_run).await;
     }
+}
+
+/// Continues a volume from a rolled-back replica.
+async fn adopt_rolled_back(
+    ctx: &Context,
+    name: &str,
+    (action, node): (Action, &str),
+    force: bool,
+    dry_run: bool,
+) -> Answer {
+    let loss = format!("the replica on {node} is an earlier copy and lacks acknowledged writes");
+    if dry_run {
+        let refused = if force {
+            ""
+        } else {
+            "be refused without --force, or "
+        };
+        let steps = vec![
+            format!("continue volume {name} from its replica on {node}, and rebuild the others from it"),
+            format!("{refused}risk the loss of data: {loss}"),
+        ];
+        return Ok(plan(steps, Vec::new()));
+    }
+    if !force {
+        return Err(
+            Failure::conflict("state", format!("volume {name} would lose data: {loss}"))
+                .remedy("bring back a current replica; with --force, the later writes are lost"),
+        );
+    }
+    ctx.propose(action).await??;
+    let mut look = ctx.look().await?;
+    let row = need_volume(&mut look, name).await?;
+    Ok(object(
+        StatusCode::OK,
+        row.row.revision,
+        &status::volume(&row, &look.seen),
+    ))
 }
 
 /// The volume meant, and its row where there is one.

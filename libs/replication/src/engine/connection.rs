@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::message::{Message, Purpose};
 use super::peer::{Link, Peer};
+use super::resync::full_source::Space;
 use super::{Command, Engine, FailReason, IDLE_TICK, LinkId, REQUEST_DEADLINE, SILENCE};
 use crate::bitmap::Bitmap;
 use crate::ids::{Loss, OpId, ReplicaId};
@@ -63,6 +64,7 @@ impl<P: Clone> Engine<P> {
                     let silent = peer.silent_at();
                     if late || silent.is_some_and(|at| at <= now) {
                         peer.fault = late.then_some(EjectReason::TimedOut).or(peer.fault);
+                        peer.timed_out |= peer.sent.values().any(|sent| sent.purpose.lasts());
                         out.push(Command::Disconnect { replica, link });
                         self.link_down(now, replica, out);
                     } else if grows && peer.sync_at <= now {
@@ -72,6 +74,7 @@ impl<P: Clone> Engine<P> {
                     } else if silent.is_none() && now.since(peer.heard) >= IDLE_TICK {
                         self.ping(now, replica, out);
                     }
+                    self.retry_refused_writes(now, replica, out);
                 }
             }
         }
@@ -159,6 +162,7 @@ impl<P: Clone> Engine<P> {
             return;
         };
         let Some(link) = peer.link_id() else { return };
+        peer.keep_stall(now);
         peer.cache = Some(info.cache);
         peer.link = Link::Open { link };
         peer.retry = RECONNECT_FIRST;
@@ -218,6 +222,7 @@ impl<P: Clone> Engine<P> {
                 continue;
             };
             sent.at = now;
+            sent.space = Space::Unrefused;
             let sent = sent.clone();
             self.emit(replica, link, op, sent, out);
         }
@@ -241,6 +246,7 @@ impl<P: Clone> Engine<P> {
         let Some(peer) = self.peers.get_mut(&replica) else {
             return;
         };
+        peer.keep_stall(now);
         let since = peer.down_since().unwrap_or(now);
         peer.link = Link::Down {
             since,

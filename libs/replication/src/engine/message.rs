@@ -2,6 +2,7 @@
 
 use super::connection::RECONNECT_LAST;
 use super::peer::Link;
+use super::resync::full_source::Space;
 use super::{Command, Engine, LinkId};
 use crate::authorization::RightRefusal;
 use crate::body::Body;
@@ -55,6 +56,7 @@ pub(super) struct Sent<P> {
     pub(super) at: Time,
     /// For a flush: writes the replica had acknowledged before.
     pub(super) covers: u64,
+    pub(super) space: Space,
 }
 
 /// What to send.
@@ -109,6 +111,7 @@ impl<P: Clone> Engine<P> {
             purpose,
             at: now,
             covers: peer.acked,
+            space: Space::Unrefused,
         };
         let opens = matches!(sent.purpose, Purpose::Open | Purpose::Knock);
         let ready = match peer.link {
@@ -224,7 +227,9 @@ impl<P: Clone> Engine<P> {
                     // elsewhere.
                     peer.sent.insert(header.op, sent);
                 }
-                self.refused(now, replica, status, out);
+                if status != Status::NoSpace || !self.keep_full_source(now, replica, header.op) {
+                    self.refused(now, replica, status, out);
+                }
             }
         }
     }
@@ -245,13 +250,22 @@ impl<P: Clone> Engine<P> {
         if matches!(sent.kind, Kind::Write | Kind::Flush | Kind::StoreView) {
             peer.proved = now;
         }
+        if matches!(sent.kind, Kind::Write | Kind::Read) {
+            peer.timed_out = false;
+        }
+        if sent.kind == Kind::Write {
+            peer.write_latency.record(now, now.since(sent.at));
+        }
         match sent.kind {
             Kind::Write | Kind::Zero => {
                 peer.acked += 1;
                 peer.full = false;
             }
             Kind::Flush => peer.flushed = peer.flushed.max(sent.covers),
-            Kind::StoreView => peer.milestone = peer.milestone.max(Milestone(sent.offset)),
+            Kind::StoreView => {
+                peer.milestone = peer.milestone.max(Milestone(sent.offset));
+                self.stirred = true;
+            }
             Kind::Open => peer.milestone = Milestone(offset),
             _ => {}
         }

@@ -17,6 +17,7 @@
 
 mod connection;
 mod event;
+mod faults;
 mod grow;
 mod io;
 mod membership;
@@ -47,6 +48,7 @@ use scrub::Scrubs;
 use snapshot::Snapshots;
 
 pub use event::{Command, Event, IoError, LinkId, Request};
+pub use faults::ReplicaFault;
 pub use scrub::{LOOK, ScrubStatus};
 pub use snapshot::{GATE, SnapshotAsk, SnapshotStage};
 pub use state::{Counters, FailReason, Progress, State};
@@ -285,8 +287,8 @@ impl<P: Clone> Engine<P> {
                 self.tend_copies(now, out);
                 self.tell_whole(now, out);
                 self.tend_syncs(now, out);
-                self.tend_dirty(now, out);
                 self.tend_milestones(now, out);
+                self.tend_dirty(now, out);
                 self.tend_stop(now, out);
             }
             Phase::Stopped { .. } | Phase::Fenced | Phase::Failed(_) => {}

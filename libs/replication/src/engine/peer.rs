@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::connection::RECONNECT_FIRST;
+use super::faults::Latency;
 use super::message::{Purpose, Sent};
 use super::resync::Sync;
 use super::{Command, LinkId, REQUEST_DEADLINE, SILENCE, UNREACHABLE_AFTER};
@@ -41,6 +42,16 @@ pub(super) enum Link {
     },
 }
 
+/// A run of connections that were each lost with requests unanswered. A request that is sent again starts its deadline
+/// again, so without this a replica that reconnects but takes no data would never be late.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Stall {
+    /// When the first of those requests was sent.
+    since: Time,
+    /// Requests sent up to this time continue the run.
+    until: Time,
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Peer<P> {
@@ -74,6 +85,11 @@ pub(super) struct Peer<P> {
     pub(super) barred: Option<RightRefusal>,
     /// It had no room, and has taken no write since.
     pub(super) full: bool,
+    /// Requests that stayed unanswered over lost connections.
+    pub(super) stall: Option<Stall>,
+    /// A connection was dropped with requests unanswered, and it has read or written nothing since.
+    pub(super) timed_out: bool,
+    pub(super) write_latency: Latency,
     /// It is being brought up to date.
     pub(super) sync: Option<Sync>,
     /// Not before this; and how long next time (case 18).
@@ -108,6 +124,9 @@ impl<P> Peer<P> {
             fault: None,
             barred: None,
             full: false,
+            stall: None,
+            timed_out: false,
+            write_latency: Latency::default(),
             sync: None,
             sync_at: Time::default(),
             hold: Duration::ZERO,
@@ -169,6 +188,34 @@ impl<P> Peer<P> {
             }
             Link::Open { .. } => false,
         }
+    }
+
+    /// Since when it has left requests unanswered, counting lost connections.
+    fn stalled_since(&self) -> Option<Time> {
+        let owed = self.sent.values().filter(|sent| sent.purpose.lasts());
+        let oldest = owed.map(|sent| sent.at).min()?;
+        let stall = self.stall.filter(|stall| oldest <= stall.until);
+        Some(stall.map_or(oldest, |stall| stall.since.min(oldest)))
+    }
+
+    /// Call before the link changes. Keeps the deadline of unanswered requests running over a short outage. After a
+    /// longer one the replica was unreachable and could not be removed, so it gets the whole deadline again.
+    pub(super) fn keep_stall(&mut self, now: Time) {
+        let until = now + UNREACHABLE_AFTER;
+        self.stall = match self.link {
+            Link::Open { .. } => self.stalled_since().map(|since| Stall { since, until }),
+            Link::Opening { since, made, .. } if made.since(since) < UNREACHABLE_AFTER => {
+                self.stall.map(|stall| Stall { until, ..stall })
+            }
+            Link::Down { .. } | Link::Connecting { .. } | Link::Opening { .. } => self.stall,
+        };
+    }
+
+    /// Why it should leave the in-sync set although it can be reached.
+    pub(super) fn failure(&self, now: Time) -> Option<EjectReason> {
+        let late = |since: Time| now.since(since) > REQUEST_DEADLINE;
+        let stalled = self.stall.is_some() && self.is_open() && self.stalled_since().is_some_and(late);
+        self.fault.or(stalled.then_some(EjectReason::TimedOut))
     }
 
     /// When it is lost, if it goes on being silent though asked.

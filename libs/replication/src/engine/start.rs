@@ -97,7 +97,7 @@ impl<P: Clone> Engine<P> {
         if self.reject_old_copies(now, out) {
             return;
         }
-        self.milestones.last = self.least_milestone().next();
+        self.milestones.last = self.highest_milestone();
         let mut dirty = Bitmap::new(self.regions());
         for map in self.members().filter_map(|(_, peer)| peer.dirty.as_ref()) {
             dirty.or(map);

@@ -57,6 +57,9 @@ impl<P: Clone> Engine<P> {
             Some(io) if self.is_pending(io) && !defect!(StopUnflushed) => {}
             Some(_) => {
                 let clean = self.unequal.is_clear();
+                if clean && !self.store_final_milestones(now, out) {
+                    return;
+                }
                 let members: Vec<ReplicaId> = self.members().map(|(replica, _)| replica).collect();
                 for replica in members {
                     if clean {

@@ -8,11 +8,13 @@
 //!  0 magic "StW1"      4 version u8   5 kind u8   6 flags u16
 //!  8 volume [16]      24 epoch u64   32 config u64
 //! 40 op u64           48 offset u64  56 length u32   60 payload u32
-//! 64 replica u32      68 status u16  70 zero u16     72 payload crc32c   76 header crc32c
+//! 64 replica u32      68 status u16  70 features u16 72 payload crc32c   76 header crc32c
 //! ```
 //!
 //! Every message names volume, replica, epoch and config (R14): an answer or a request that reaches
 //! another process behind a re-used address is refused by identity, not by luck.
+//!
+//! Every message also carries its sender's [`Features`], so both sides know after the first exchange what they may send.
 
 pub mod payloads;
 
@@ -29,7 +31,7 @@ use crate::range::{ByteRange, MAX_REQUEST};
 
 /// Bytes of a header.
 pub const HEADER: usize = 80;
-/// Version spoken here. A peer with another one is refused with [`WireError::Version`].
+/// Version of the header's layout; additions are [`Features`] instead. A peer with another one is refused with [`WireError::Version`].
 pub const VERSION: u8 = 1;
 /// Largest payload: the largest write.
 pub const MAX_PAYLOAD: u32 = MAX_REQUEST;
@@ -53,7 +55,7 @@ struct Raw {
     payload: U32,
     replica: U32,
     status: U16,
-    zero: U16,
+    features: U16,
     payload_crc: U32,
     header_crc: U32,
 }
@@ -202,6 +204,26 @@ pub mod flags {
     pub const ALL: u16 = REPLY | FUA | MEMBER | DISCARD | WHOLE;
 }
 
+/// A set of data protocol features. A bit is never reused.
+///
+/// An unknown kind, flag or status ends the connection, so each new one needs a feature and is sent only to a peer that
+/// has announced it. Release 0.1.0 ignores the field and sends zero.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Features(u16);
+
+impl Features {
+    /// The peer announces its features.
+    pub const NEGOTIATION: Self = Self(1);
+
+    /// Every feature of this version.
+    pub const SUPPORTED: Self = Self::NEGOTIATION;
+
+    /// Whether all of `features` are in the set.
+    pub fn contains(self, features: Self) -> bool {
+        self.0 & features.0 == features.0
+    }
+}
+
 /// A message without its payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
@@ -276,7 +298,7 @@ impl Header {
             payload: U32::new(payload),
             replica: U32::new(self.replica.0),
             status: U16::new(self.status as u16),
-            zero: U16::ZERO,
+            features: U16::new(Features::SUPPORTED.0),
             payload_crc: U32::new(payload_crc),
             header_crc: U32::ZERO,
         };
@@ -296,6 +318,8 @@ pub struct Framed {
     pub payload: u32,
     /// Their checksum.
     pub payload_crc: u32,
+    /// The features that the sender and this version share.
+    pub features: Features,
 }
 
 /// Bytes that are not a message. The connection they came on is of no more use.
@@ -381,6 +405,7 @@ impl TryFrom<&[u8; HEADER]> for Framed {
             header,
             payload: raw.payload.get(),
             payload_crc: raw.payload_crc.get(),
+            features: Features(raw.features.get() & Features::SUPPORTED.0),
         };
         if framed.well_formed() {
             Ok(framed)

@@ -23,7 +23,7 @@ use stor_replication::replica::{LoadError, Replica};
 use stor_replication::time::Time;
 use stor_replication::wire::payloads::{Info, Roster};
 use stor_replication::wire::{
-    Framed, HEADER, Header, Kind, MAX_CONTROL, MAX_PAYLOAD, Status, WireError, crc32c, flags,
+    Features, Framed, HEADER, Header, Kind, MAX_CONTROL, MAX_PAYLOAD, Status, WireError, crc32c, flags,
 };
 use uuid::Uuid;
 
@@ -299,7 +299,7 @@ proptest! {
     fn a_header_comes_back(header in headers(), crc in any::<u32>()) {
         let payload = payload_of(&header);
         let framed = Framed::try_from(&header.encode(payload, crc)).unwrap();
-        prop_assert_eq!(framed, Framed { header, payload, payload_crc: crc });
+        prop_assert_eq!(framed, Framed { header, payload, payload_crc: crc, features: Features::SUPPORTED });
     }
 
     #[test]
@@ -386,5 +386,20 @@ proptest! {
         };
         wanted.maps[slot] = Some((ReplicaId(absent.0), ConfigSeq(absent.1)));
         prop_assert_eq!(read(&page(6, &wanted), &[]), Ok((6, wanted)));
+    }
+}
+
+proptest! {
+    /// Release 0.1.0 sends no features; a later version sends some that this one does not know.
+    #[test]
+    fn any_features_are_accepted_and_only_known_ones_are_shared(header in headers(), bits in any::<u16>()) {
+        let mut bytes = header.encode(payload_of(&header), 0);
+        bytes[70..72].copy_from_slice(&bits.to_le_bytes());
+        let crc = crc32c(&bytes[..HEADER - 4]);
+        bytes[HEADER - 4..].copy_from_slice(&crc.to_le_bytes());
+        let framed = Framed::try_from(&bytes).unwrap();
+        prop_assert_eq!(framed.header, header);
+        prop_assert_eq!(framed.features.contains(Features::NEGOTIATION), bits & 1 == 1);
+        prop_assert!(Features::SUPPORTED.contains(framed.features));
     }
 }

@@ -41,6 +41,6 @@ fn all_is_flushed_before_it_is_called_clean() {
     rig.run_if(1000, |sent| sent.header.kind != Kind::Flush);
     assert!(rig.waiting(Kind::Clean).is_empty());
     assert_eq!(rig.engine.state(rig.now), State::Stopping);
-    rig.answer_if(|sent| sent.header.kind == Kind::Flush);
+    rig.answer_if(|sent| matches!(sent.header.kind, Kind::Flush | Kind::StoreView));
     assert_eq!(rig.engine.state(rig.now), State::Stopped { clean: true });
 }

@@ -47,5 +47,6 @@ mod s5_the_gate_opens;
 mod s6_made_anew;
 mod s7_last_copy;
 mod silence;
+mod stalls;
 mod steps;
 mod waits;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use stor_replication::body::Body;
-use stor_replication::engine::State;
+use stor_replication::engine::{Event, ReplicaFault, State};
 use stor_replication::ids::{Milestone, ReplicaId};
 use stor_replication::replica;
-use stor_replication::volume_row::{Change, EjectReason};
+use stor_replication::volume_row::{Change, EjectReason, decide};
 use stor_replication::wire::payloads::Roster;
 use stor_replication::wire::{Kind, flags};
 
@@ -135,12 +135,14 @@ fn the_next_is_told_when_all_have_the_last() {
         before.next(),
         "B would look old should all die now"
     );
-    rig.run(3000);
+    rig.run(100);
     assert_eq!(rig.milestones[&A], before.next().next());
     assert_eq!(rig.milestones[&B], before.next().next());
-    // Nothing is written: nothing changes that an old copy could lack.
+    // After the flush and its milestones, nothing changes that an old copy could lack.
+    rig.run(20_000);
+    let settled = rig.milestones[&A];
     rig.run(120_000);
-    assert_eq!(rig.milestones[&A], before.next().next());
+    assert_eq!(rig.milestones[&A], settled);
 }
 
 //= docs/replication.md#R11
@@ -172,4 +174,81 @@ fn a_replica_keeps_the_last_and_shows_it() {
         _ => None,
     });
     assert_eq!(shown, Some(9));
+}
+
+//= docs/replication.md#R11
+#[test]
+fn a_copy_from_before_a_clean_detach_is_not_served_even_when_it_is_alone() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    rig.write(1, block(0));
+    rig.run(1000);
+    let copied = rig.milestones[&A];
+    rig.write(2, block(0));
+    rig.step(Event::Stop);
+    rig.run(300);
+    assert_eq!(rig.engine.state(rig.now), State::Stopped { clean: true });
+    let (expect, milestone) = (rig.row.view.epoch, rig.engine.least_milestone());
+    let detached = decide(
+        &rig.row,
+        &Change::Detach {
+            expect,
+            clean: true,
+            milestone,
+        },
+    )
+    .unwrap();
+    let attached = decide(
+        &detached,
+        &Change::Attach {
+            owner: "n1".into(),
+            expect,
+            force: false,
+        },
+    )
+    .unwrap();
+
+    for (shown, served) in [(copied, false), (rig.milestones[&A], true)] {
+        let mut next = Rig::new(attached.clone(), false, None);
+        next.milestones.insert(A, shown);
+        next.away.push(B);
+        next.run(2000);
+        assert_eq!(
+            removal(&next).is_some(),
+            served,
+            "the current replica may be removed"
+        );
+        let rolled_back = (A, ReplicaFault::RolledBack);
+        assert_eq!(
+            next.engine.replica_faults(next.now).contains(&rolled_back),
+            !served
+        );
+    }
+}
+
+//= docs/replication.md#R11
+#[test]
+fn a_region_stays_dirty_until_two_milestones_have_followed_its_flush() {
+    let mut rig = Rig::serving(row(&[A, B], &[], 1));
+    rig.write(1, block(0));
+    rig.run_if(7000, |sent| sent.header.kind != Kind::Flush);
+    let before_flush = rig.milestones[&B];
+    rig.run_if(7000, |sent| {
+        !matches!(sent.header.kind, Kind::StoreView | Kind::Clean)
+    });
+    assert_eq!(rig.waiting(Kind::Clean), []);
+    rig.run_if(2000, |sent| sent.header.kind != Kind::Clean);
+    assert_eq!(rig.waiting(Kind::Clean), [A, B]);
+    assert!(before_flush.is_older_than(rig.engine.least_milestone()));
+}
+
+//= docs/replication.md#R11
+#[test]
+fn members_catch_up_with_the_higher_milestone_of_a_replica_that_rejoins() {
+    let mut rig = Rig::new(row(&[A], &[B], 1), true, None);
+    with(&mut rig, &[(A, 3), (B, 50)]);
+    rig.run(3000);
+    rig.decide();
+    rig.run(3000);
+    assert!(rig.milestones[&A] >= Milestone(50), "it would look rolled back");
+    assert_eq!(rig.engine.replica_faults(rig.now), []);
 }

@@ -241,6 +241,10 @@ fn a_region_stays_dirty_while_it_is_unequal() {
     rig.answer_if(|sent| sent.header.kind == Kind::Read);
     rig.run(1000);
     assert_eq!(rig.engine.unequal_bytes(), 0);
-    rig.run_if(15_000, |sent| sent.header.kind != Kind::Clean);
+    for _ in 0..150 {
+        if rig.waiting(Kind::Clean).is_empty() {
+            rig.run_if(100, |sent| sent.header.kind != Kind::Clean);
+        }
+    }
     assert_eq!(rig.waiting(Kind::Clean), [A, B]);
 }

@@ -224,6 +224,9 @@ fn a_stop_flushes_declares_all_clean_and_gives_the_leases_back() {
     assert_eq!(rig.waiting(Kind::Flush), [A, B]);
     assert_eq!(rig.engine.state(rig.now), State::Stopping);
     rig.answer_if(|sent| sent.header.kind == Kind::Flush);
+    assert_eq!(rig.waiting(Kind::StoreView), [A, B], "the final milestones");
+    assert_eq!(rig.engine.state(rig.now), State::Stopping);
+    rig.answer_if(|sent| sent.header.kind == Kind::StoreView);
     let last: Vec<_> = rig
         .sent
         .iter()

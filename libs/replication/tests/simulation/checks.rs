@@ -28,7 +28,7 @@ impl World {
     /// In-sync members are equal on regions that are clean on all of them; with `everywhere`, on all.
     pub(crate) fn check_equal(&mut self, everywhere: bool) {
         let mut members = self.member_nodes();
-        members.retain(|node| everywhere || !self.is_old(*node));
+        members.retain(|node| (everywhere || !self.is_old(*node)) && !self.is_rolled_back(*node));
         let [first, rest @ ..] = members.as_slice() else {
             return;
         };

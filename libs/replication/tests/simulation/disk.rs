@@ -318,6 +318,13 @@ impl Disk {
             .map(|(_, stored)| (stored.view.config, stored.milestone))
     }
 
+    /// Whether its superblock says that it is in sync: no resync has opened it.
+    pub(crate) fn claims_membership(&self) -> bool {
+        let (a, b) = (self.read_meta(0, PAGE), self.read_meta(PAGE as u64, PAGE));
+        decode_superblock(&a, &b, self.volume, self.replica)
+            .is_ok_and(|(_, stored)| stored.in_sync.contains(&self.replica))
+    }
+
     /// What a copy for a snapshot reads as.
     pub(crate) fn snapshot(&self, snapshot: SnapshotId) -> Option<&[u64]> {
         self.snapshots.get(&snapshot).map(Blocks::all)

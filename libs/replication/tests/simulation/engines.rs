@@ -384,7 +384,7 @@ impl World {
         let process = self.engines.get_mut(&id).unwrap();
         let state = process.engine.state(self.nodes[process.node].clock(self.now));
         let (epoch, guest) = (process.epoch, process.guest);
-        let first = !process.served;
+        let (first, milestone) = (!process.served, process.engine.least_milestone());
         self.log(|| format!("e{epoch} is {state:?}"));
         match state {
             State::Serving | State::Suspended(_) => {
@@ -417,14 +417,14 @@ impl World {
                     self.violate(format!("e{epoch} failed without cause: {reason}"));
                 }
                 self.guest_dies(guest);
-                self.detach = Some((epoch, false));
+                self.detach = Some((epoch, false, milestone));
                 self.after(MS, What::EngineEnds(id));
             }
             State::Stopped { clean } => {
                 self.guest_dies(guest);
                 if epoch == self.row.view.epoch {
                     self.stopped_clean = Some(clean);
-                    self.detach = Some((epoch, clean));
+                    self.detach = Some((epoch, clean, milestone));
                     if clean && first {
                         // It never served: as clean as it was before.
                     } else if clean {

@@ -402,6 +402,7 @@ impl World {
             .as_ref()
             .is_some_and(|(_, disk)| disk.broken.is_some());
         broken
+            || self.is_rolled_back(node)
             || self.nodes[node]
                 .satellite
                 .as_ref()

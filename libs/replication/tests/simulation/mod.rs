@@ -36,6 +36,7 @@ mod owner;
 mod recopies;
 mod replicas;
 mod rng;
+mod rollbacks;
 mod scrubs;
 mod snapshots;
 mod sweep;
@@ -73,6 +74,7 @@ pub(crate) struct Outcome {
     pub(crate) recopied: u64,
     /// Scrubs that came to their end, and places they mended.
     pub(crate) scrubs: (u64, u64),
+    pub(crate) rollbacks: u64,
     pub(crate) log: Vec<String>,
 }
 
@@ -97,6 +99,7 @@ pub(crate) fn run_world(mut world: World) -> Outcome {
         snapshots: (world.snapshots.ready.len() as u64, world.snapshots.failed),
         recopied: world.snapshots.recopied,
         scrubs: (world.scrubs.ended, world.scrubs.mended),
+        rollbacks: world.rollbacks.count,
         log: world.log.into_iter().flatten().collect(),
     }
 }
@@ -264,6 +267,7 @@ struct Totals {
     recopied: AtomicU64,
     scrubs: AtomicU64,
     mended: AtomicU64,
+    rollbacks: AtomicU64,
     failed: Mutex<Vec<(u64, String)>>,
 }
 
@@ -280,6 +284,7 @@ impl Totals {
         self.recopied.fetch_add(outcome.recopied, Ordering::Relaxed);
         self.scrubs.fetch_add(outcome.scrubs.0, Ordering::Relaxed);
         self.mended.fetch_add(outcome.scrubs.1, Ordering::Relaxed);
+        self.rollbacks.fetch_add(outcome.rollbacks, Ordering::Relaxed);
         if let Some(wrong) = outcome.wrong {
             println!("{seed:<8}# {wrong}");
             self.failed.lock().unwrap().push((seed, wrong));
@@ -300,6 +305,8 @@ impl Totals {
         println!("{recopied} copies made anew");
         let (scrubs, mended) = (self.scrubs.into_inner(), self.mended.into_inner());
         println!("{snapshots} snapshots, {void} void; {scrubs} scrubs, {mended} places mended");
+        let rollbacks = self.rollbacks.into_inner();
+        println!("{rollbacks} disks rolled back");
         let failed = self.failed.into_inner().unwrap();
         if let Some((seed, wrong)) = failed.iter().min() {
             let log = run(*seed, true).log;
@@ -323,6 +330,7 @@ impl Totals {
         );
         assert!(snapshots > seeds / 3, "hardly any snapshot was made");
         assert!(recopied > seeds / 10, "hardly any copy was made anew");
+        assert!(rollbacks > seeds / 10, "hardly any disk was rolled back");
         assert!(mended > seeds, "hardly anything was mended");
     }
 }

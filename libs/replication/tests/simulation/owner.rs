@@ -95,6 +95,7 @@ impl World {
             self.check_last_copy(members);
         }
         self.row = next;
+        self.note_removal_of_rolled_back();
         self.tick();
         match change {
             Change::Remove { .. } => self.moment(Moment::Removal),
@@ -213,15 +214,26 @@ impl World {
         if !self.catalogue_up {
             return;
         }
-        if let Some((expect, clean)) = self.detach.take() {
+        if let Some((expect, clean, milestone)) = self.detach.take() {
             // Refused: somebody else has the volume by now.
-            drop(self.apply(&Change::Detach { expect, clean }));
+            if self
+                .apply(&Change::Detach {
+                    expect,
+                    clean,
+                    milestone,
+                })
+                .is_ok()
+                && clean
+            {
+                self.roll_back_after_detach();
+            }
             return;
         }
+        self.tend_rollbacks();
         if self.healing {
             self.give_way();
             self.replace_failed();
-        } else {
+        } else if !self.has_rolled_back_member() {
             self.leave_some();
         }
         self.replace_left();
@@ -304,6 +316,8 @@ impl World {
         };
         let epoch = self.row.view.epoch;
         let mut current = self.engines.values().filter(|process| process.epoch == epoch);
+        // The same goes for a member that was rolled back.
+        let late = late || self.has_rolled_back_member();
         if late && self.row.min_in_sync > 1 && current.any(held_up) {
             self.row.min_in_sync = 1;
             self.row.revision += 1;

@@ -20,6 +20,7 @@ use super::faults::{Fault, Plan};
 use super::frames::Frame;
 use super::oracle::Oracle;
 use super::rng::Rng;
+use super::rollbacks::Rollbacks;
 use super::scrubs::Scrubs;
 use super::snapshots::Snapshots;
 
@@ -239,12 +240,13 @@ pub(crate) struct World {
     pub(crate) row: VolumeRow,
     pub(crate) catalogue_up: bool,
     /// The owner's engine ended and its right is to be given back.
-    pub(crate) detach: Option<(Epoch, bool)>,
+    pub(crate) detach: Option<(Epoch, bool, Milestone)>,
     /// No engine for the owner since.
     pub(crate) ownerless: Option<u64>,
     pub(crate) oracle: Oracle,
     pub(crate) snapshots: Snapshots,
     pub(crate) scrubs: Scrubs,
+    pub(crate) rollbacks: Rollbacks,
     /// Writes not answered yet: the epoch that has them.
     pub(crate) unanswered: BTreeMap<u64, Epoch>,
     /// Highest epoch that answered a client.
@@ -316,6 +318,7 @@ impl World {
             world.leaves = Some((own.spread(100 * MS, 20 * SECOND), own));
         }
         world.forsakes = seed % 5 == 3 && !older;
+        world.rollbacks = Rollbacks::new(seed, !older);
         world.scrubs = Scrubs::new(seed, !older);
         if world.scrubs.are_made() {
             world.after(SECOND / 2, What::Scrub);
@@ -405,6 +408,7 @@ impl World {
             oracle: Oracle::default(),
             snapshots: Snapshots::default(),
             scrubs: Scrubs::new(0, false),
+            rollbacks: Rollbacks::new(0, false),
             unanswered: BTreeMap::new(),
             acking: Epoch(0),
             serving: Epoch(0),

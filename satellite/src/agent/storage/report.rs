@@ -166,10 +166,12 @@ impl Storage {
             ..Default::default()
         };
         if let Some(report) = report {
+            status.grow_error.clone_from(&report.grow_error);
             status.stored_epoch = report.stored.epoch.0;
             status.stored_config = report.stored.config.0;
             if let Some(about) = &report.about {
                 status.size_bytes = about.size;
+                status.milestone = about.milestone.0;
                 status.lineage = about.lineage.to_string();
             }
             let about = report.about.as_ref().filter(|_| self.desired.keep);

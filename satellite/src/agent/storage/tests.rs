@@ -63,7 +63,7 @@ fn a_pool_that_is_left_is_not_meant_by_who_names_a_disk_that_is_called_like_its_
             }),
         }
     };
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in("/var/tmp").unwrap();
     let mut known = Known::load(&directory.path().join("known.json")).unwrap();
     known.begin(&of(&["/dev/sdb"]), 7).unwrap();
     assert!(!known.is_meant_by(&of(&["/dev/sdb"]), 9));
@@ -73,7 +73,7 @@ fn a_pool_that_is_left_is_not_meant_by_who_names_a_disk_that_is_called_like_its_
 
 #[tokio::test]
 async fn a_replica_that_may_be_in_the_making_is_not_deleted_yet() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in("/var/tmp").unwrap();
     let pool = directory.path().join("pool");
     std::fs::create_dir(&pool).unwrap();
     let key = (VolumeId(uuid::Uuid::new_v4()), ReplicaId(1));
@@ -109,7 +109,7 @@ async fn a_replica_that_may_be_in_the_making_is_not_deleted_yet() {
 #[test]
 fn a_copy_is_missing_only_when_it_was_to_be_kept_before_it_was_looked_for() {
     use proto::SnapshotCopyState as Told;
-    let pool = TempDir::new().unwrap();
+    let pool = TempDir::new_in("/var/tmp").unwrap();
     let id = uuid::Uuid::new_v4();
     let key = (VolumeId(id), SnapshotId(id), ReplicaId(1));
     let told = |looked: CopyWish| {
@@ -143,7 +143,7 @@ fn a_copy_is_missing_only_when_it_was_to_be_kept_before_it_was_looked_for() {
 /// Its satellite ends before it has given the disks back, and the next one is told nothing of the pool.
 #[tokio::test]
 async fn a_pool_that_never_came_to_be_is_given_up_after_a_restart() {
-    let (directory, machine) = (TempDir::new().unwrap(), lvm::Machine::new());
+    let (directory, machine) = (TempDir::new_in("/var/tmp").unwrap(), lvm::Machine::new());
     machine.is_silent();
     let started = async |desired: &Desired| {
         let known = Known::load(&directory.path().join("known.json")).unwrap();

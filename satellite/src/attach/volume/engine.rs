@@ -109,6 +109,8 @@ impl VolumeTask {
             greeted: false,
             configured: None,
             report: None,
+            features: engine_control::Features::default(),
+            reported_at: Instant::now(),
             watcher,
         });
         self.dial();
@@ -170,6 +172,7 @@ impl VolumeTask {
                 volume,
                 epoch,
                 forwards,
+                features,
             } => {
                 if volume != self.volume {
                     tracing::error!(volume = %self.volume, other = %volume, "the engine is of another volume");
@@ -182,6 +185,7 @@ impl VolumeTask {
                     self.used = self.used.max(epoch);
                 }
                 running.greeted = true;
+                (running.features, running.reported_at) = (features, Instant::now());
                 running.unheard = None;
                 if self.connection.is_none()
                     && let Some(descriptor) = descriptor
@@ -196,14 +200,16 @@ impl VolumeTask {
             FromEngine::Report(report) => {
                 running.served |= report.state == State::Serving;
                 running.report = Some(report);
+                running.reported_at = Instant::now();
             }
             FromEngine::Propose { id, change } => self.relay(id, change),
-            FromEngine::Stopped { clean } => {
+            FromEngine::Stopped { clean, milestone } => {
                 let epoch = running.epoch;
                 tracing::info!(volume = %self.volume, %epoch, clean, "the engine says that it ends");
                 running.ended = true;
                 running.stopping.get_or_insert_with(Instant::now);
                 self.clean = clean.then_some(epoch);
+                self.final_milestone = (epoch, milestone);
             }
         }
     }
@@ -270,6 +276,7 @@ impl VolumeTask {
             guests: engine.guests.clone(),
             guests_of: engine.volume.row.revision,
             session: self.guest.map_or(0, |note| note.session),
+            features: engine_control::Features::SUPPORTED,
         };
         if running.configured.as_ref() == Some(&config) {
             return;

@@ -1,12 +1,15 @@
 //! What is told to the controllers about one volume's engine.
 
-use stor_proto::satellite as proto;
-use stor_replication::engine::SnapshotStage;
+use std::time::Duration;
 
-use super::VolumeTask;
+use stor_proto::satellite as proto;
+use stor_replication::engine::{ReplicaFault, SnapshotStage};
+use tokio::time::Instant;
+
+use super::{Running, VolumeTask};
 use crate::attach::next_step::{Device, Goal};
 use crate::desired::TransportKind;
-use crate::engine_control::{Report, State};
+use crate::engine_control::{Fault, Report, State};
 
 /// The status of a volume; `None` when there is nothing to say.
 pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
@@ -50,7 +53,42 @@ pub(super) fn status(task: &VolumeTask) -> Option<proto::EngineStatus> {
         scrub: report.and_then(|report| report.scrub.as_ref()).map(scrub),
         guests_of: report.map_or(0, |report| report.guests_of),
         cut_off: task.cut_off,
+        faults: report
+            .iter()
+            .flat_map(|report| &report.faults)
+            .map(fault)
+            .collect(),
+        io_wait_seconds: report.map_or(0, |report| report.io_wait_seconds),
+        unresponsive: (task.running.as_ref())
+            .and_then(Running::unresponsive_at)
+            .is_some_and(|at| at <= Instant::now()),
+        system_error: task.device_error.clone(),
     })
+}
+
+fn fault(fault: &Fault) -> proto::ReplicaFault {
+    use proto::FaultKind as Kind;
+    let mut message = proto::ReplicaFault {
+        replica: fault.replica.0,
+        address: fault.address.clone(),
+        error: fault.error.clone(),
+        ..Default::default()
+    };
+    let kind = match fault.kind {
+        ReplicaFault::Unreachable => Kind::Unreachable,
+        ReplicaFault::Stalled => Kind::Stalled,
+        ReplicaFault::Slow { latency, fastest } => {
+            let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+            (message.latency_ms, message.fastest_ms) = (millis(latency), millis(fastest));
+            Kind::Slow
+        }
+        ReplicaFault::NoSpace => Kind::NoSpace,
+        ReplicaFault::DiskFailed => Kind::DiskFailed,
+        ReplicaFault::RolledBack => Kind::RolledBack,
+        ReplicaFault::Unauthorized => Kind::Unauthorized,
+    };
+    message.set_kind(kind);
+    message
 }
 
 fn stage_word(stage: SnapshotStage) -> &'static str {

@@ -1,5 +1,6 @@
 //! Carries out what the plan decides.
 
+use stor_replication::ids::Milestone;
 use stor_replication::volume_row::Change;
 use tokio::time::Instant;
 
@@ -18,7 +19,15 @@ impl VolumeTask {
                 let owner = self.context.node.clone();
                 self.ask_ours(Change::Restart { owner, expect });
             }
-            Step::AskDetach { expect, clean } => self.ask_ours(Change::Detach { expect, clean }),
+            Step::AskDetach { expect, clean } => {
+                let (epoch, milestone) = self.final_milestone;
+                let milestone = if epoch == expect { milestone } else { Milestone(0) };
+                self.ask_ours(Change::Detach {
+                    expect,
+                    clean,
+                    milestone,
+                });
+            }
             Step::Find => self.operate(now, |_| DeviceDone::Sought),
             Step::Mount => {
                 let volume = self.volume;

@@ -65,10 +65,13 @@ pub(super) struct Load {
     filesystem: String,
 }
 
-/// The working pools of connected nodes that are not being emptied, without any replicas yet. A full pool works.
+/// The working pools of reachable nodes that are not being emptied, without any replicas yet. A full pool works.
 pub(super) fn loads(nodes: &[Node], seen: &Observations) -> Vec<Load> {
     let mut loads = Vec::new();
-    for node in nodes.iter().filter(|node| node.barred.is_none()) {
+    for node in nodes
+        .iter()
+        .filter(|node| node.barred.is_none() && !node.unreachable)
+    {
         for pool in node.pools.iter().filter(|pool| pool.report != Report::None) {
             let report = seen
                 .node(&node.name)

@@ -29,6 +29,7 @@ impl Cluster {
             diskless: false,
             online: true,
             barred: None,
+            unreachable: false,
             properties: BTreeMap::from([("zone".into(), format!("z{n}"))]),
             pools: vec![Pool {
                 name: "sp01".into(),

@@ -1,5 +1,6 @@
 //! Which regions may differ between members or from what is durable: those the engine has written, from
-//! the first write until a flush of the whole in-sync set that began after the last one (R7).
+//! the first write until a flush of the whole in-sync set that began after the last one (R7), and until the members
+//! have stored a pair of milestones after that flush (R11).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,6 +33,10 @@ pub(in crate::engine) struct Tracker {
     moment: u64,
     /// Everything that ended before this moment is durable on the whole in-sync set.
     flushed: Moment,
+    /// `flushed` when the current pair of milestones began.
+    milestones_begun: Moment,
+    /// A copy of a member that lacks a write from before this moment is recognised by its milestone.
+    detectable: Moment,
 }
 
 impl Tracker {
@@ -72,7 +77,22 @@ impl Tracker {
 
     /// The in-sync set grew: no earlier flush holds for the new member.
     pub(in crate::engine) fn forget_flushes(&mut self) {
-        self.flushed = Moment(0);
+        (self.flushed, self.milestones_begun, self.detectable) = Default::default();
+    }
+
+    /// The latest write and the latest flush.
+    pub(in crate::engine) fn activity(&self) -> (Moment, Moment) {
+        (self.moment(), self.flushed)
+    }
+
+    /// A pair of milestones begins.
+    pub(in crate::engine) fn begin_milestones(&mut self) {
+        self.milestones_begun = self.flushed;
+    }
+
+    /// Every member has stored that pair.
+    pub(in crate::engine) fn end_milestones(&mut self) {
+        self.detectable = self.milestones_begun;
     }
 
     /// All of them.
@@ -84,7 +104,7 @@ impl Tracker {
         self.regions.is_empty()
     }
 
-    /// Idle regions: those a past flush covers may be cleaned; `bool`: others wait for a flush.
+    /// Idle regions: those that a flush and a later pair of milestones cover may be cleaned; `bool`: others wait for a flush.
     pub(in crate::engine) fn idle(&self, now: Time) -> (Vec<u64>, bool) {
         let hold = if self.regions.len() > SOFT_CAP {
             Duration::ZERO
@@ -101,9 +121,12 @@ impl Tracker {
         let mut clean = Vec::new();
         let mut more = false;
         for (index, region) in self.regions.iter().filter(|(_, region)| idle(region)) {
-            if region.touched <= self.flushed.0 || defect!(CleanWithoutFlush) {
+            let flushed = region.touched <= self.flushed.0;
+            let detectable =
+                region.touched <= self.detectable.0 || (flushed && defect!(CleanBeforeMilestone));
+            if detectable || defect!(CleanWithoutFlush) {
                 clean.push(*index);
-            } else {
+            } else if !flushed {
                 more = true;
             }
         }

@@ -29,6 +29,10 @@ pub(super) struct Io<P> {
     awaited: u16,
     /// Bits of the replicas that have it.
     acked: u16,
+    /// Bit of the resync target that gets this write again after the blocks under it are copied.
+    pub(super) deferred: u16,
+    /// When it was submitted.
+    pub(super) since: Time,
     /// The client has its answer; a replica that catches up still owes its own.
     answered: bool,
     /// Bits of the replicas that could not read it.
@@ -71,6 +75,14 @@ impl<P> Io<P> {
         matches!(self.request, Request::Read(_) | Request::Extents(_))
     }
 
+    /// Takes back the acknowledgement of a resync target. Returns false if there was none.
+    pub(super) fn defer(&mut self, bit: u16) -> bool {
+        let acked = self.acked & bit;
+        self.acked &= !acked;
+        self.deferred |= acked;
+        acked != 0
+    }
+
     /// It changes data, was sent, and is not answered.
     fn is_pending_write(&self) -> bool {
         let writes = matches!(self.request, Request::Write { .. } | Request::Zero { .. });
@@ -80,7 +92,7 @@ impl<P> Io<P> {
 
 impl<P: Clone> Io<P> {
     /// What all replicas are sent; reads ask one.
-    fn message(&self) -> Option<Message<P>> {
+    pub(super) fn message(&self) -> Option<Message<P>> {
         match &self.request {
             Request::Read(_) | Request::Extents(_) => None,
             Request::Write { range, data, fua } => {
@@ -114,7 +126,7 @@ impl<P: Clone> Engine<P> {
         }
         let error = match self.phase {
             Phase::Starting { .. } => {
-                self.ios.insert(io, Io::new(request));
+                self.ios.insert(io, Io::new(now, request));
                 self.backlog.push_back(io);
                 return;
             }
@@ -130,7 +142,7 @@ impl<P: Clone> Engine<P> {
                 result: Err(error),
             });
         }
-        self.ios.insert(io, Io::new(request));
+        self.ios.insert(io, Io::new(now, request));
         self.begin(now, io, out);
     }
 
@@ -138,7 +150,7 @@ impl<P: Clone> Engine<P> {
     pub(super) fn own_flush(&mut self, now: Time, out: &mut Vec<Command<P>>) -> IoId {
         let io = IoId(self.next_own_io);
         self.next_own_io += 1;
-        self.ios.insert(io, Io::new(Request::Flush));
+        self.ios.insert(io, Io::new(now, Request::Flush));
         self.begin(now, io, out);
         io
     }
@@ -250,22 +262,30 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Writes for which nobody who can be reached has to do anything more: they wait for members that are away, be it
-    /// that they lack it, be it that they are to be heard again first (R9).
+    /// Writes that a resync may pass: deferred ones, and those that wait only for members that are full or away. A member
+    /// that is away may lack the write, or has to be heard again first (R9).
     pub(super) fn stalled_writes(&self) -> BTreeSet<IoId> {
         let open = self.peers.values().filter(|peer| peer.is_open());
         let open = open.fold(0, |mask, peer| mask | peer.bit);
-        let stalled = |state: &Io<P>| state.is_pending_write() && state.awaited & !state.acked & open == 0;
+        let refused = self.refused_writes();
+        let stalled = |io: IoId, state: &Io<P>| {
+            let full = refused
+                .range((io, 0)..=(io, u16::MAX))
+                .fold(0, |mask, (_, bit)| mask | bit);
+            state.deferred != 0
+                || (state.is_pending_write() && state.awaited & !state.acked & open & !full == 0)
+        };
         self.ios
             .iter()
-            .filter(|(_, state)| stalled(state))
+            .filter(|(io, state)| stalled(**io, state))
             .map(|(io, _)| *io)
             .collect()
     }
 
-    /// Bits of the replicas that lack a write to `range` that is under way.
+    /// Bits of the replicas that lack a write to `range` that is under way and not deferred.
     pub(super) fn lacking(&self, range: ByteRange) -> u16 {
         self.pending_writes(range)
+            .filter(|state| state.deferred == 0)
             .fold(0, |mask, state| mask | (state.awaited & !state.acked))
     }
 
@@ -374,6 +394,7 @@ impl<P: Clone> Engine<P> {
                 state.awaited &= !bit;
                 state.acked &= !bit;
                 state.failed &= !bit;
+                state.deferred &= !bit;
             }
             self.retire_when_done(now, io, out);
         }
@@ -496,11 +517,13 @@ impl<P: Clone> Engine<P> {
 }
 
 impl<P> Io<P> {
-    fn new(request: Request<P>) -> Self {
+    fn new(now: Time, request: Request<P>) -> Self {
         Self {
             request,
             awaited: 0,
             acked: 0,
+            deferred: 0,
+            since: now,
             answered: false,
             failed: 0,
             data: None,

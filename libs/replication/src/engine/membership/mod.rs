@@ -192,7 +192,7 @@ impl<P: Clone> Engine<P> {
         let grace = self.grace();
         let reason = |peer: &Peer<P>| {
             let away = peer.is_away(now, grace);
-            peer.fault.or(away.then_some(EjectReason::Unreachable))
+            peer.failure(now).or(away.then_some(EjectReason::Unreachable))
         };
         let gone: Vec<(ReplicaId, EjectReason)> = self
             .members()
@@ -287,7 +287,7 @@ impl<P: Clone> Engine<P> {
             .members()
             .partition(|(replica, _)| removing.members.contains(replica));
         let (members, wanted) = (removing.members.clone(), removing.wanted);
-        let is_there = |(_, peer): &(ReplicaId, &Peer<P>)| peer.is_open() && peer.fault.is_none();
+        let is_there = |(_, peer): &(ReplicaId, &Peer<P>)| peer.is_open() && peer.failure(now).is_none();
         let needless = !wanted && gone.iter().any(is_there);
         let alone = if wanted {
             !stay.iter().all(is_there)
@@ -344,7 +344,7 @@ impl<P: Clone> Engine<P> {
     /// The set may do without this member, and without those that are to go anyway.
     //= docs/replication.md#R16
     pub(super) fn may_lose(&self, now: Time, replica: ReplicaId) -> bool {
-        let goes = |peer: &Peer<P>| peer.fault.is_some() || peer.is_away(now, self.grace());
+        let goes = |peer: &Peer<P>| peer.failure(now).is_some() || peer.is_away(now, self.grace());
         let stay = |(id, peer): &(ReplicaId, &Peer<P>)| *id != replica && !goes(peer);
         self.members().filter(stay).count() >= self.row.least_in_sync()
     }
@@ -459,7 +459,7 @@ impl<P: Clone> Engine<P> {
         };
         let bit = peer.bit;
         peer.hold_back(now);
-        let reason = peer.fault.unwrap_or(EjectReason::Unreachable);
+        let reason = peer.failure(now).unwrap_or(EjectReason::Unreachable);
         self.give_up_on(now, replica, reason, out);
         self.write_off(now, replica, out);
         self.copies_without(now, replica, bit, out);
@@ -490,7 +490,7 @@ impl<P: Clone> Engine<P> {
         let away: Vec<String> = self
             .members()
             .filter(|(_, peer)| {
-                peer.fault.is_some()
+                peer.failure(now).is_some()
                     || peer.waits_for_room()
                     || peer
                         .down_since()
@@ -499,7 +499,7 @@ impl<P: Clone> Engine<P> {
             .map(|(replica, peer)| {
                 let node = self.node_of(replica);
                 let full = peer.waits_for_room().then_some(EjectReason::NoSpace);
-                let why = peer.fault.or(full).unwrap_or(EjectReason::Unreachable);
+                let why = peer.failure(now).or(full).unwrap_or(EjectReason::Unreachable);
                 match peer.barred.filter(|_| !peer.is_open()) {
                     Some(barred) => format!("replica {replica} on node {node} ({})", refuses(barred)),
                     None => format!("replica {replica} on node {node} ({why})"),

@@ -131,6 +131,9 @@ impl<P: Clone> Engine<P> {
     pub(in crate::engine) fn copy_locked(&mut self, now: Time, id: u64, out: &mut Vec<Command<P>>) {
         let Some(job) = self.copies.get(&id) else { return };
         let (range, failed, reason, asks) = (job.part(), job.failed, job.reason, job.asks);
+        if let Reason::Sync(target) = reason {
+            self.defer_refused_writes(target, range);
+        }
         let source = match reason {
             Reason::Repair => self.repair_source(now, failed, out),
             Reason::Mend(replica) => self.any_source(range, failed, Some(replica)),
@@ -183,7 +186,7 @@ impl<P: Clone> Engine<P> {
         }
     }
 
-    /// Copies to a returning replica that wait for a lock behind a write that waits itself, for members that are away.
+    /// Copies to a returning replica that wait for a lock behind a write that waits itself, for members that are away or full.
     //= docs/replication.md#R12
     pub(in crate::engine) fn pass_stalled(
         &mut self,
@@ -195,8 +198,12 @@ impl<P: Clone> Engine<P> {
         let jobs = self.copies.iter().filter(|(_, job)| waits(job));
         let waiting: Vec<u64> = jobs.map(|(id, _)| *id).collect();
         // While all members are there, whoever is before it in the queue has its turn first.
-        let all_there = self.members().all(|(_, peer)| peer.is_open());
-        if waiting.is_empty() || all_there || defect!(NothingPassed) {
+        let all_there = || {
+            self.members().all(|(_, peer)| peer.is_open())
+                && self.refused_writes().is_empty()
+                && self.ios.values().all(|state| state.deferred == 0)
+        };
+        if waiting.is_empty() || all_there() || defect!(NothingPassed) {
             return;
         }
         let stalled = self.stalled_writes();
@@ -340,7 +347,10 @@ impl<P: Clone> Engine<P> {
                 });
             }
             Reason::Mend(_) | Reason::Scrub { .. } => self.counters.repaired_bytes += job.range.len,
-            Reason::Sync(replica) => self.sync_copied(now, replica, job.range, out),
+            Reason::Sync(replica) => {
+                self.sync_copied(now, replica, job.range, out);
+                self.send_deferred_writes(now, replica, out);
+            }
         }
         self.unlock(now, Holder::Copy(id), out);
         if job.reason == Reason::Repair {

@@ -12,6 +12,7 @@
 
 pub(super) mod checkpoint;
 pub(super) mod copy;
+pub(super) mod full_source;
 pub(super) mod out_of_sync_maps;
 pub(super) mod repair;
 pub(super) mod repair_source;
@@ -158,7 +159,7 @@ impl<P: Clone> Engine<P> {
     }
 
     /// Another history or too small a disk is for the operator to resolve.
-    fn can_sync(&self, peer: &Peer<P>) -> bool {
+    pub(super) fn can_sync(&self, peer: &Peer<P>) -> bool {
         let fits = |info: &crate::wire::payloads::Info| {
             info.lineage == self.row.lineage && (info.size >= self.row.size || defect!(TooSmallJoins))
         };
@@ -342,6 +343,7 @@ impl<P: Clone> Engine<P> {
             return;
         };
         peer.joined = Some(now);
+        peer.timed_out = false;
         peer.dirty.get_or_insert_default();
         if let Some(sync) = peer.sync.take() {
             for region in sync.regions.iter() {

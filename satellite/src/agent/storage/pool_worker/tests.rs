@@ -29,7 +29,7 @@ fn a_pool_that_was_never_made_is_not_made_to_be_given_up() {
 
 #[test]
 fn a_directory_that_was_refused_is_given_up_as_it_is() {
-    let others = TempDir::new().unwrap();
+    let others = TempDir::new_in("/var/tmp").unwrap();
     marker::write(others.path(), &Marker::new("s2", "sp01")).unwrap();
     for path in [Path::new("/etc"), others.path()] {
         let spec = PoolSpec {
@@ -48,7 +48,7 @@ fn a_directory_that_was_refused_is_given_up_as_it_is() {
 
 #[test]
 fn a_replica_that_can_not_be_removed_keeps_no_other_from_being_served() {
-    let directory = TempDir::new().unwrap();
+    let directory = TempDir::new_in("/var/tmp").unwrap();
     let spec = PoolSpec {
         name: "sp01".to_owned(),
         path: directory.path().to_owned(),

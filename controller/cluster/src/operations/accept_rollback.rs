@@ -1,0 +1,32 @@
+//! Chooses the replica to continue from when every in-sync replica that can be reached was rolled back.
+
+use stor_catalogue::Action;
+use stor_catalogue::row::Volume;
+
+use crate::observed::Observations;
+use crate::status::is_rolled_back;
+
+/// The command that accepts the newest rolled-back replica, and that replica's node. `None` if no replica is rolled
+/// back, or if a current one is online.
+pub fn accept_rollback<'a>(volume: &'a Volume, seen: &Observations) -> Option<(Action, &'a str)> {
+    let row = &volume.row;
+    let reported = row.in_sync().filter_map(|id| {
+        let node = row.replicas.get(&id)?.node.as_str();
+        let report = seen.replica(node, row.volume, id)?;
+        (report.state() == stor_proto::satellite::ReplicaState::Ready).then_some((report.milestone, id, node))
+    });
+    let reported: Vec<_> = reported.collect();
+    if !reported
+        .iter()
+        .all(|(_, id, _)| is_rolled_back(volume, *id, seen))
+    {
+        return None;
+    }
+    let (_, replica, node) = reported.into_iter().max()?;
+    let action = Action::AcceptRollback {
+        volume: row.volume,
+        expect: row.revision,
+        replica,
+    };
+    Some((action, node))
+}

@@ -1,0 +1,259 @@
+//! Operations that wait for too long, and their causes.
+
+use stor_proto::satellite::{FaultKind, ReplicaFault, StateDirectory};
+
+use super::*;
+use crate::wait_clock::{OVERDUE_AFTER, WaitClock};
+
+/// The observations after nothing has changed for `waited`.
+fn after(row: &row::Volume, mut seen: Observations, waited: Duration) -> Observations {
+    let (mut clock, start, rows) = (WaitClock::default(), Instant::now(), std::slice::from_ref(row));
+    status::scan_waits(&mut clock, rows, &seen, start);
+    seen.overdue = Arc::new(status::scan_waits(&mut clock, rows, &seen, start + waited));
+    seen
+}
+
+fn overdue_status(row: &row::Volume, cluster: &Cluster) -> Status {
+    status(row, &after(row, cluster.seen(), OVERDUE_AFTER), Vec::new())
+}
+
+fn fault(replica: u32, kind: FaultKind) -> ReplicaFault {
+    ReplicaFault {
+        replica,
+        kind: kind.into(),
+        address: "10.0.0.11:3371".into(),
+        error: "connection timed out".into(),
+        ..ReplicaFault::default()
+    }
+}
+
+fn detached() -> row::Volume {
+    let mut row = volume();
+    (row.attachment, row.row.owner, row.row.clean) = (None, None, true);
+    row
+}
+
+#[test]
+fn an_attach_that_cannot_reach_a_replica_names_the_address_after_the_limit() {
+    let (row, mut cluster) = (volume(), Cluster::new());
+    cluster.k1.engines[0] = EngineStatus {
+        faults: vec![fault(0, FaultKind::Unreachable)],
+        ..engine(EngineState::Starting)
+    };
+    let early = after(&row, cluster.seen(), OVERDUE_AFTER / 2);
+    assert_eq!(status(&row, &early, Vec::new()).health, Health::Ok);
+
+    let seen = after(&row, cluster.seen(), OVERDUE_AFTER);
+    let shown = status(&row, &seen, Vec::new());
+    assert_eq!(codes(&shown), [("REPLICA_UNREACHABLE", Severity::Error)]);
+    assert_eq!(
+        shown.checks[0].message,
+        "volume db1: the attach on k1 has waited for 15 s: node k1 cannot connect to s1 at 10.0.0.11:3371: connection timed out"
+    );
+    assert_eq!(states(&row, &seen).0, VolumeState::Degraded);
+    assert_eq!(Vec::from_iter(&seen.overdue.unreachable), ["s1"]);
+
+    // The check goes with the wait, not with the next scan.
+    let mut recovered = Cluster::new().seen();
+    recovered.overdue = Arc::clone(&seen.overdue);
+    assert_eq!(status(&row, &recovered, Vec::new()).health, Health::Ok);
+}
+
+#[test]
+fn every_operation_that_waits_raises_a_check() {
+    type Change = fn(&mut row::Volume, &mut Cluster);
+    let cases: [(&str, Change, &str, VolumeState); 9] = [
+        (
+            "I/O on k1",
+            |_, c| c.k1.engines[0].io_wait_seconds = 40,
+            "VOLUME_WAITING",
+            VolumeState::Suspended,
+        ),
+        (
+            "I/O on k1",
+            |_, c| c.k1.engines[0].unresponsive = true,
+            "ENGINE_UNRESPONSIVE",
+            VolumeState::Suspended,
+        ),
+        (
+            "the attach on k1",
+            |_, c| c.k1.engines.clear(),
+            "VOLUME_WAITING",
+            VolumeState::Degraded,
+        ),
+        (
+            "the detach from k1",
+            |row, c| {
+                row.attachment.as_mut().unwrap().detaching = true;
+                c.k1.engines[0].system_error = "Device or resource busy".into();
+            },
+            "SYSTEM_ERROR",
+            VolumeState::Degraded,
+        ),
+        (
+            "the resize",
+            |row, _| row.grow_to = Some(2 << 20),
+            "VOLUME_WAITING",
+            VolumeState::Degraded,
+        ),
+        (
+            "the creation",
+            |row, _| row.phase = row::VolumePhase::Creating,
+            "VOLUME_WAITING",
+            VolumeState::Creating,
+        ),
+        (
+            "the resync of the replica on s2",
+            |row, c| {
+                stale(row);
+                c.k1.engines[0].faults = vec![fault(1, FaultKind::Stalled)];
+            },
+            "REPLICA_STALLED",
+            VolumeState::Degraded,
+        ),
+        (
+            "the removal of the replica on s2",
+            |row, _| row.row.replicas.get_mut(&ReplicaId(1)).unwrap().leaving = true,
+            "VOLUME_WAITING",
+            VolumeState::Degraded,
+        ),
+        (
+            "writes take",
+            |_, c| c.k1.engines[0].faults = vec![fault(1, FaultKind::Slow)],
+            "REPLICA_SLOW",
+            VolumeState::Degraded,
+        ),
+    ];
+    for (what, change, code, state) in cases {
+        let (mut row, mut cluster) = (volume(), Cluster::new());
+        for node in [&mut cluster.s1, &mut cluster.s2] {
+            (node.pools[0].capacity_bytes, node.pools[0].free_bytes) = (2 << 30, 1 << 30);
+        }
+        change(&mut row, &mut cluster);
+        let seen = after(&row, cluster.seen(), OVERDUE_AFTER);
+        let shown = status(&row, &seen, Vec::new());
+        let check = shown.checks.iter().find(|check| check.code == code);
+        assert!(
+            check.is_some_and(|check| check.message.contains(what)),
+            "{what}: {:?}",
+            shown.checks
+        );
+        assert!(
+            shown
+                .checks
+                .iter()
+                .all(|check| !check.remedy.contains("by itself")),
+            "{:?}",
+            shown.checks
+        );
+        assert_eq!(states(&row, &seen).0, state, "{what}");
+    }
+}
+
+#[test]
+fn progress_restarts_the_clock() {
+    let (mut row, mut cluster) = (volume(), Cluster::new());
+    stale(&mut row);
+    let (mut clock, start) = (WaitClock::default(), Instant::now());
+    for (step, (copied, overdue)) in (0..).zip([(1, 0), (2, 0), (3, 0), (3, 1)]) {
+        cluster.k1.engines[0]
+            .counters
+            .get_or_insert_default()
+            .resynced_bytes = copied;
+        let found = status::scan_waits(
+            &mut clock,
+            std::slice::from_ref(&row),
+            &cluster.seen(),
+            start + OVERDUE_AFTER * step,
+        );
+        assert_eq!(found.volumes.len(), overdue, "step {step}");
+    }
+}
+
+#[test]
+fn an_offline_node_is_not_blamed_on_a_firewall() {
+    let (row, mut cluster) = (volume(), Cluster::new());
+    cluster.k1.engines[0] = EngineStatus {
+        faults: vec![fault(0, FaultKind::Unreachable)],
+        ..engine(EngineState::Starting)
+    };
+    let seen = after(&row, cluster.without("s1"), OVERDUE_AFTER);
+    let shown = status(&row, &seen, Vec::new());
+    assert!(
+        codes(&shown).contains(&("WAITING_FOR_NODE", Severity::Error)),
+        "{:?}",
+        shown.checks
+    );
+    assert!(seen.overdue.unreachable.is_empty());
+}
+
+#[test]
+fn a_detached_volume_with_rolled_back_replicas_is_not_healthy() {
+    let (mut row, mut cluster) = (detached(), Cluster::new());
+    cluster.k1.engines.clear();
+    row.row
+        .replicas
+        .values_mut()
+        .for_each(|member| member.milestone = Milestone(8));
+    (cluster.s1.replicas[0].milestone, cluster.s2.replicas[0].milestone) = (8, 9);
+    assert_eq!(overdue_status(&row, &cluster).health, Health::Ok);
+    cluster.s1.replicas[0].milestone = 7;
+    assert_eq!(
+        codes(&overdue_status(&row, &cluster)),
+        [("REPLICA_ROLLED_BACK", Severity::Warning)]
+    );
+    cluster.s2.replicas[0].milestone = 5;
+    let shown = overdue_status(&row, &cluster);
+    assert!(
+        codes(&shown).contains(&("VOLUME_FAILED", Severity::Error)),
+        "{:?}",
+        shown.checks
+    );
+    assert!(
+        shown
+            .checks
+            .iter()
+            .all(|check| check.remedy.contains("storctl volume adopt db1 --force"))
+    );
+}
+
+#[test]
+fn state_directories_are_reported_before_they_are_full() {
+    let directory = |capacity_bytes, free_bytes| StateDirectory {
+        path: "/var/lib/stor".into(),
+        capacity_bytes,
+        free_bytes,
+        error: String::new(),
+    };
+    for (capacity, free, expected) in [
+        (0, 0, None),
+        (1 << 40, 2 << 30, None),
+        (1 << 30, 200 << 20, None),
+        (1 << 40, 900 << 20, Some(Severity::Warning)),
+        (1 << 30, 100 << 20, Some(Severity::Warning)),
+        (1 << 40, 60 << 20, Some(Severity::Error)),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.s1.state_directory = Some(directory(capacity, free));
+        let mut seen = cluster.seen();
+        seen.controller_directories = Arc::new(BTreeMap::from([("c1".into(), directory(capacity, free))]));
+        let expected: Vec<_> = expected
+            .into_iter()
+            .flat_map(|severity| [("STATE_DIR_FULL", severity); 2])
+            .collect();
+        assert_eq!(
+            codes(&status(&volume(), &seen, Vec::new())),
+            expected,
+            "{free} of {capacity}"
+        );
+    }
+    let mut cluster = Cluster::new();
+    cluster.k1.state_directory = Some(StateDirectory {
+        error: "Read-only file system".into(),
+        ..directory(0, 0)
+    });
+    assert_eq!(
+        codes(&status(&volume(), &cluster.seen(), Vec::new())),
+        [("STATE_DIR_ERROR", Severity::Error)]
+    );
+}

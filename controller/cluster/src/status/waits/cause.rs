@@ -1,0 +1,353 @@
+//! Why an operation waits. Each cause has its own health code and remedy.
+
+use stor_catalogue::row;
+use stor_proto::FULL_BELOW;
+use stor_proto::satellite::{EngineState, FaultKind};
+use stor_replication::ids::ReplicaId;
+
+use super::{engine, engine_on, is_rolled_back};
+use crate::observed::Observations;
+use crate::placement::failed_pools::has_failed;
+use crate::status::volume::{failure, user_attachments};
+use crate::wait_clock::Operation;
+
+/// `node` is where the cause is; `from` is the node of the engine that sees it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Cause {
+    Unreachable {
+        from: String,
+        node: String,
+        address: String,
+        error: String,
+    },
+    Stalled {
+        from: String,
+        node: String,
+        address: String,
+    },
+    Slow {
+        node: String,
+        latency_ms: u32,
+        fastest_ms: u32,
+    },
+    /// `all`: so is every other in-sync replica.
+    RolledBack {
+        node: String,
+        all: bool,
+    },
+    Unauthorized {
+        from: String,
+        node: String,
+    },
+    NoSpace {
+        node: String,
+        pool: String,
+    },
+    NodeOffline {
+        node: String,
+    },
+    SystemError {
+        node: String,
+        error: String,
+    },
+    EngineUnresponsive {
+        node: String,
+    },
+    /// None of the above, with the reason that the engine or the controller gives.
+    Other(String),
+}
+
+/// The causes of an operation's wait; at least one.
+pub(super) fn find(row: &row::Volume, operation: &Operation, seen: &Observations) -> Vec<Cause> {
+    let of = |id: ReplicaId| of_replica(row, id, seen);
+    // A slow replica delays an operation, but does not stop it.
+    let members = || {
+        row.row
+            .in_sync()
+            .filter_map(of)
+            .filter(|cause| !matches!(cause, Cause::Slow { .. }))
+    };
+    let replicas = || row.row.replicas.keys().copied();
+    let serving = || {
+        row.row
+            .owner
+            .as_deref()
+            .and_then(|owner| of_engine(row, owner, seen))
+    };
+    let causes: Vec<Cause> = match operation {
+        Operation::Io(node) | Operation::Attach(node) | Operation::Detach(node) => {
+            let own = of_engine(row, node, seen).or_else(serving);
+            own.map_or_else(|| members().collect(), |cause| vec![cause])
+        }
+        Operation::Create => replicas().filter_map(|id| of_node(row, id, seen)).collect(),
+        Operation::Resize => replicas()
+            .filter_map(|id| of_growth(row, id, seen).or_else(|| of_node(row, id, seen)))
+            .collect(),
+        Operation::Resync(id) => of(*id)
+            .or_else(serving)
+            .map_or_else(|| members().collect(), |cause| vec![cause]),
+        Operation::Remove(_) => serving().into_iter().chain(members()).collect(),
+        Operation::Replica(id) => of(*id).into_iter().collect(),
+    };
+    if causes.is_empty() {
+        return vec![Cause::Other(other_reason(row, operation, seen))];
+    }
+    causes
+}
+
+fn of_engine(row: &row::Volume, node: &str, seen: &Observations) -> Option<Cause> {
+    if !seen.online(node) {
+        return Some(Cause::NodeOffline {
+            node: node.to_owned(),
+        });
+    }
+    let Some(engine) = engine_on(row, node, seen) else {
+        // A satellite starts no engine that it cannot record.
+        return of_state_directory(node, seen);
+    };
+    let node = node.to_owned();
+    if engine.unresponsive {
+        return Some(Cause::EngineUnresponsive { node });
+    }
+    let error = engine.system_error.clone();
+    if error.is_empty() {
+        of_state_directory(&node, seen).filter(|_| engine.state() != EngineState::Serving)
+    } else {
+        Some(Cause::SystemError { node, error })
+    }
+}
+
+fn of_state_directory(node: &str, seen: &Observations) -> Option<Cause> {
+    let error = seen.node(node)?.state_directory.as_ref()?.error.clone();
+    (!error.is_empty()).then(|| Cause::SystemError {
+        node: node.to_owned(),
+        error,
+    })
+}
+
+fn of_growth(row: &row::Volume, id: ReplicaId, seen: &Observations) -> Option<Cause> {
+    let node = row.row.replicas.get(&id)?.node.clone();
+    let report = seen.replica(&node, row.row.volume, id)?;
+    let error = report.grow_error.clone();
+    (!error.is_empty() && Some(report.size_bytes) < row.grow_to).then_some(Cause::SystemError { node, error })
+}
+
+/// What the replica's own node says.
+fn of_node(row: &row::Volume, id: ReplicaId, seen: &Observations) -> Option<Cause> {
+    let node = row.row.replicas.get(&id)?.node.clone();
+    if !seen.online(&node) {
+        return Some(Cause::NodeOffline { node });
+    }
+    let pool = row.places.get(&id)?.pool.clone();
+    let space = seen.node(&node)?.pools.get(&pool);
+    // A full pool reports an error too.
+    let pool_error = space
+        .filter(|space| has_failed(space))
+        .map(|space| space.error.clone());
+    if let Some(error) = seen
+        .replica(&node, row.row.volume, id)
+        .and_then(failure)
+        .or(pool_error)
+    {
+        return Some(Cause::SystemError { node, error });
+    }
+    if space.is_some_and(|space| space.capacity_bytes > 0 && space.free_bytes < FULL_BELOW) {
+        return Some(Cause::NoSpace { node, pool });
+    }
+    of_state_directory(&node, seen)
+}
+
+/// What the volume's engine says, unless the replica's own node explains it better.
+fn of_replica(row: &row::Volume, id: ReplicaId, seen: &Observations) -> Option<Cause> {
+    let node = row.row.replicas.get(&id)?.node.clone();
+    let local = of_node(row, id, seen);
+    let fault_of = |id: ReplicaId| {
+        engine(row, seen)?
+            .faults
+            .iter()
+            .find(|fault| fault.replica == id.0)
+    };
+    let old = |id: ReplicaId| match fault_of(id) {
+        Some(fault) => fault.kind() == FaultKind::RolledBack,
+        None => is_rolled_back(row, id, seen),
+    };
+    if old(id) {
+        return Some(Cause::RolledBack {
+            node,
+            all: row.row.in_sync().all(old),
+        });
+    }
+    let explained = matches!(local, Some(Cause::NodeOffline { .. } | Cause::SystemError { .. }));
+    let Some(fault) = fault_of(id).filter(|_| !explained) else {
+        // A member on a full pool holds nothing up until it refuses a write.
+        let member = row.row.in_sync().any(|member| member == id);
+        return local.filter(|cause| !(member && matches!(cause, Cause::NoSpace { .. })));
+    };
+    let (from, address) = (row.row.owner.clone()?, fault.address.clone());
+    match fault.kind() {
+        FaultKind::Unreachable => Some(Cause::Unreachable {
+            from,
+            node,
+            address,
+            error: fault.error.clone(),
+        }),
+        FaultKind::Stalled => Some(Cause::Stalled { from, node, address }),
+        FaultKind::Slow => Some(Cause::Slow {
+            node,
+            latency_ms: fault.latency_ms,
+            fastest_ms: fault.fastest_ms,
+        }),
+        FaultKind::Unauthorized => Some(Cause::Unauthorized { from, node }),
+        FaultKind::NoSpace => Some(Cause::NoSpace {
+            node,
+            pool: row.places.get(&id)?.pool.clone(),
+        }),
+        FaultKind::DiskFailed => Some(Cause::SystemError {
+            node,
+            error: "the disk failed a write or a flush".to_owned(),
+        }),
+        FaultKind::RolledBack | FaultKind::Unspecified => local,
+    }
+}
+
+fn other_reason(row: &row::Volume, operation: &Operation, seen: &Observations) -> String {
+    let given = match operation {
+        Operation::Io(node) | Operation::Attach(node) | Operation::Detach(node) => {
+            let mut attachments = user_attachments(row, seen).into_iter();
+            attachments.find(|one| one.node == *node).map(|one| one.reason)
+        }
+        Operation::Resync(_) | Operation::Remove(_) if row.row.owner.is_none() => {
+            Some("no engine has been started for it yet; a node runs a few at a time".to_owned())
+        }
+        Operation::Resync(_) | Operation::Remove(_) | Operation::Replica(_) => {
+            engine(row, seen).map(|engine| engine.reason.clone())
+        }
+        Operation::Resize => {
+            let small = row.row.replicas.iter().filter(|(id, member)| {
+                let report = seen.replica(&member.node, row.row.volume, **id);
+                report.is_none_or(|report| Some(report.size_bytes) < row.grow_to)
+            });
+            let nodes: Vec<&str> = small.map(|(_, member)| member.node.as_str()).collect();
+            Some(format!("the replica on {} has not grown", nodes.join(" and ")))
+                .filter(|_| !nodes.is_empty())
+        }
+        Operation::Create => None,
+    };
+    given
+        .filter(|reason| !reason.is_empty())
+        .unwrap_or_else(|| "no node reports an error".to_owned())
+}
+
+impl Cause {
+    pub(super) fn code(&self) -> &'static str {
+        match self {
+            Self::Unreachable { .. } => "REPLICA_UNREACHABLE",
+            Self::Stalled { .. } => "REPLICA_STALLED",
+            Self::Slow { .. } => "REPLICA_SLOW",
+            Self::RolledBack { .. } => "REPLICA_ROLLED_BACK",
+            Self::Unauthorized { .. } => "REPLICA_REJECTS_ENGINE",
+            Self::NoSpace { .. } => "WAITING_FOR_SPACE",
+            Self::NodeOffline { .. } => "WAITING_FOR_NODE",
+            Self::SystemError { .. } => "SYSTEM_ERROR",
+            Self::EngineUnresponsive { .. } => "ENGINE_UNRESPONSIVE",
+            Self::Other(_) => "VOLUME_WAITING",
+        }
+    }
+
+    /// Whether it adds nothing to a volume's `reason`.
+    pub(super) fn repeats(&self, reason: &str) -> bool {
+        matches!(self, Self::Other(own) if own == reason)
+    }
+
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Unreachable {
+                from,
+                node,
+                address,
+                error,
+            } => {
+                let error = if error.is_empty() { "no answer" } else { error };
+                format!("node {from} cannot connect to {node} at {address}: {error}")
+            }
+            Self::Stalled { from, node, address } => {
+                format!("node {from} connects to {node} at {address}, but its requests time out")
+            }
+            Self::Slow {
+                node,
+                latency_ms,
+                fastest_ms,
+            } => {
+                format!(
+                    "writes take {latency_ms} ms on the replica on {node} and {fastest_ms} ms on the fastest one"
+                )
+            }
+            Self::RolledBack { node, .. } => {
+                format!("the replica on {node} lacks acknowledged writes: its disk is an earlier copy")
+            }
+            Self::Unauthorized { from, node } => {
+                format!("node {node} rejects the attach token of the engine on {from}")
+            }
+            Self::NoSpace { node, pool } => format!("pool {pool} on {node} is full"),
+            Self::NodeOffline { node } => format!("node {node} is offline"),
+            Self::SystemError { node, error } => format!("node {node} reports: {error}"),
+            Self::EngineUnresponsive { node } => format!("the engine on {node} runs, but does not respond"),
+            Self::Other(reason) => reason.clone(),
+        }
+    }
+
+    pub(super) fn remedy(&self, row: &row::Volume, operation: &Operation) -> String {
+        let name = &row.name;
+        let move_away = |node: &str| format!("storctl replica move {name} --from {node}");
+        let remedy = match self {
+            Self::Unreachable {
+                from, node, address, ..
+            } => format!(
+                "open the firewall and check the route from {from} to {address}; if the address is wrong, restart the satellite on {node} with the right --data-address"
+            ),
+            Self::Stalled { from, node, .. } => format!(
+                "check the disk of {node}, and that the network between {from} and {node} passes full-size packets (MTU); or: {}",
+                move_away(node)
+            ),
+            Self::Slow { node, .. } => format!(
+                "check the disk and the network of {node}; or: {}",
+                move_away(node)
+            ),
+            Self::RolledBack { node, all: true } => format!(
+                "bring back the current disk of {node}; or detach the volume and accept the older data: storctl volume adopt {name} --force"
+            ),
+            Self::RolledBack { .. } if row.row.in_sync().count() <= row.row.least_in_sync() => {
+                format!(
+                    "let the volume continue without it, and it is rebuilt: storctl volume set {name} --min-in-sync 1"
+                )
+            }
+            Self::RolledBack { .. } => format!(
+                "it is rebuilt as soon as another in-sync replica is online; if none comes back, detach the volume and accept the older data: storctl volume adopt {name} --force"
+            ),
+            Self::Unauthorized { node, .. } => {
+                format!("set the clock of {node}; it may differ from the controllers' by five minutes")
+            }
+            Self::NoSpace { node, .. } => format!(
+                "enlarge the pool, or delete volumes or snapshots in it; or: {}",
+                move_away(node)
+            ),
+            Self::NodeOffline { node } => {
+                format!("start stor-satellite on {node}; if it is gone for good: storctl node lost {node}")
+            }
+            Self::SystemError { node, .. } => format!(
+                "correct the error on {node}, whose satellite log has the details; the operation is retried"
+            ),
+            Self::EngineUnresponsive { node } => format!(
+                "on {node}, find the process with `pgrep -af {}` and kill it; the satellite starts another",
+                row.row.volume
+            ),
+            Self::Other(_) => {
+                format!("see storctl volume describe {name}, and the satellite logs of its nodes")
+            }
+        };
+        if *operation == Operation::Resize {
+            return format!("{remedy}; to give up: storctl volume resize {name} --cancel");
+        }
+        remedy
+    }
+}

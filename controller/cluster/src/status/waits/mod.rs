@@ -1,0 +1,257 @@
+//! What a volume waits for, and the health checks for waits that are overdue. See [`crate::wait_clock`].
+
+mod cause;
+
+use std::time::{Duration, Instant};
+
+use stor_api::objects::{AttachmentState, Check, Severity, VolumeState};
+use stor_catalogue::row::{self, ReplicaPhase, VolumePhase};
+use stor_proto::satellite::{EngineStatus, ReplicaState};
+use stor_replication::ids::{Milestone, ReplicaId};
+use stor_replication::volume_row::MemberState;
+
+use super::health::check;
+use super::volume::user_attachments;
+use crate::observed::Observations;
+use crate::wait_clock::{OVERDUE_AFTER, Operation, Overdue, Pending, WaitClock};
+use cause::Cause;
+
+/// Advances the clock with the pending operations of all volumes.
+pub fn scan_waits(clock: &mut WaitClock, rows: &[row::Volume], seen: &Observations, now: Instant) -> Overdue {
+    let all = rows
+        .iter()
+        .flat_map(|row| pending(row, seen).into_iter().map(|one| (row.row.volume, one)));
+    let mut overdue = clock.update(all, now);
+    for row in rows {
+        let operations = overdue.volumes.get(&row.row.volume).into_iter().flatten();
+        for cause in operations.flat_map(|(operation, _)| cause::find(row, operation, seen)) {
+            if let Cause::Unreachable { node, .. } | Cause::Stalled { node, .. } = cause {
+                overdue.unreachable.insert(node);
+            }
+        }
+    }
+    overdue
+}
+
+/// Whether the node of an in-sync replica reports less than the last detach has stored (R11).
+pub fn is_rolled_back(row: &row::Volume, replica: ReplicaId, seen: &Observations) -> bool {
+    let member = row
+        .row
+        .replicas
+        .get(&replica)
+        .filter(|member| member.state == MemberState::InSync);
+    let report = member.and_then(|member| seen.replica(&member.node, row.row.volume, replica));
+    report.is_some_and(|report| Milestone(report.milestone).is_older_than(row.row.milestone()))
+}
+
+/// The engine that serves the volume.
+fn engine<'a>(row: &row::Volume, seen: &'a Observations) -> Option<&'a EngineStatus> {
+    seen.engine(row.row.owner.as_deref()?, row.row.volume, row.row.view.epoch.0)
+}
+
+/// The volume's engine on `node`, whether it serves or forwards.
+fn engine_on<'a>(row: &row::Volume, node: &str, seen: &'a Observations) -> Option<&'a EngineStatus> {
+    seen.node(node)?.engines.get(&row.row.volume)
+}
+
+fn pending(row: &row::Volume, seen: &Observations) -> Vec<Pending> {
+    let timed = |operation, progress| Pending {
+        operation,
+        progress,
+        waited: Duration::ZERO,
+    };
+    let report = |id: &ReplicaId| seen.replica(&row.row.replicas.get(id)?.node, row.row.volume, *id);
+    match row.phase {
+        _ if row.doubt => return Vec::new(),
+        VolumePhase::Deleting => return Vec::new(),
+        VolumePhase::Creating => {
+            let copied = row
+                .row
+                .replicas
+                .keys()
+                .filter_map(report)
+                .map(|report| report.done_bytes);
+            return vec![timed(Operation::Create, copied.fold(0, u64::wrapping_add))];
+        }
+        VolumePhase::Available => {}
+    }
+    let mut pending = Vec::new();
+    for attachment in user_attachments(row, seen) {
+        let engine = engine_on(row, &attachment.node, seen);
+        let waited = engine.map_or(Duration::ZERO, |engine| {
+            if engine.unresponsive {
+                OVERDUE_AFTER
+            } else {
+                Duration::from_secs(engine.io_wait_seconds.into())
+            }
+        });
+        // A busy volume always has a request in flight, so only the engine can time them.
+        if waited >= OVERDUE_AFTER || attachment.state == AttachmentState::Suspended {
+            pending.push(Pending {
+                waited,
+                ..timed(Operation::Io(attachment.node.clone()), 0)
+            });
+        }
+        match attachment.state {
+            AttachmentState::Attaching | AttachmentState::Failed => {
+                pending.push(timed(Operation::Attach(attachment.node), 0));
+            }
+            AttachmentState::Detaching => pending.push(timed(Operation::Detach(attachment.node), 0)),
+            AttachmentState::Attached | AttachmentState::Suspended | AttachmentState::Unknown => {}
+        }
+    }
+    if row.grow_to.is_some() {
+        pending.push(timed(Operation::Resize, row.row.size));
+    }
+    // An engine copies to one replica at a time, and repairs first: any copying is progress for all of them.
+    let engine = engine(row, seen);
+    let counters = engine.and_then(|engine| engine.counters).unwrap_or_default();
+    let copied = counters.resynced_bytes.wrapping_add(counters.repaired_bytes);
+    for (id, member) in &row.row.replicas {
+        // A replica that is offline or has failed is reported at once, by checks of its own.
+        let creating = row
+            .places
+            .get(id)
+            .is_some_and(|place| place.phase == ReplicaPhase::Creating);
+        let Some(report) = report(id).filter(|report| creating || report.state() == ReplicaState::Ready)
+        else {
+            continue;
+        };
+        let faulty = engine.is_some_and(|engine| engine.faults.iter().any(|fault| fault.replica == id.0))
+            || is_rolled_back(row, *id, seen);
+        if member.state != MemberState::InSync {
+            pending.push(timed(
+                Operation::Resync(*id),
+                copied.wrapping_add(report.done_bytes),
+            ));
+        } else if faulty {
+            pending.push(timed(Operation::Replica(*id), 0));
+        } else if member.leaving {
+            pending.push(timed(Operation::Remove(*id), copied));
+        }
+    }
+    pending
+}
+
+/// An overdue operation and one of its causes.
+#[derive(Debug)]
+pub(super) struct Wait {
+    operation: Operation,
+    waited: Duration,
+    cause: Cause,
+}
+
+/// The volume's operations that are overdue and still pending. A cause is listed once, with its most urgent operation.
+pub(super) fn overdue(row: &row::Volume, seen: &Observations) -> Vec<Wait> {
+    let Some(operations) = seen.overdue.volumes.get(&row.row.volume) else {
+        return Vec::new();
+    };
+    let pending = pending(row, seen);
+    let mut waits: Vec<Wait> = Vec::new();
+    for (operation, waited) in operations {
+        if pending.iter().all(|one| one.operation != *operation) {
+            continue;
+        }
+        for cause in cause::find(row, operation, seen) {
+            if waits.iter().all(|wait| wait.cause != cause) {
+                waits.push(Wait {
+                    operation: operation.clone(),
+                    waited: *waited,
+                    cause,
+                });
+            }
+        }
+    }
+    waits
+}
+
+impl Wait {
+    fn describe(&self, row: &row::Volume) -> String {
+        let node_of = |id: &ReplicaId| row.row.replicas.get(id).map_or("?", |member| &member.node);
+        let what = match &self.operation {
+            Operation::Io(node) => format!("I/O on {node}"),
+            Operation::Attach(node) => format!("the attach on {node}"),
+            Operation::Detach(node) => format!("the detach from {node}"),
+            Operation::Create => "the creation".to_owned(),
+            Operation::Resize => "the resize".to_owned(),
+            Operation::Resync(id) => format!("the resync of the replica on {}", node_of(id)),
+            Operation::Remove(id) => format!("the removal of the replica on {}", node_of(id)),
+            Operation::Replica(_) => return self.cause.describe(),
+        };
+        format!(
+            "{what} has waited for {} s: {}",
+            self.waited.as_secs(),
+            self.cause.describe()
+        )
+    }
+
+    pub(super) fn remedy(&self, row: &row::Volume) -> String {
+        self.cause.remedy(row, &self.operation)
+    }
+
+    /// Whether clients cannot use the volume.
+    fn is_outage(&self) -> bool {
+        matches!(self.operation, Operation::Io(_) | Operation::Attach(_)) || self.is_last_copy_old()
+    }
+
+    fn is_last_copy_old(&self) -> bool {
+        matches!(self.cause, Cause::RolledBack { all: true, .. })
+    }
+}
+
+/// A volume's state and reason, corrected for what is overdue.
+pub(super) fn adjust(
+    row: &row::Volume,
+    seen: &Observations,
+    (state, reason): (VolumeState, String),
+) -> (VolumeState, String) {
+    let waits = overdue(row, seen);
+    if waits.is_empty() {
+        return (state, reason);
+    }
+    let state = match state {
+        VolumeState::Healthy | VolumeState::Degraded if waits.iter().any(Wait::is_last_copy_old) => {
+            VolumeState::Failed
+        }
+        VolumeState::Healthy | VolumeState::Degraded
+            if waits
+                .iter()
+                .any(|wait| matches!(wait.operation, Operation::Io(_))) =>
+        {
+            VolumeState::Suspended
+        }
+        VolumeState::Healthy => VolumeState::Degraded,
+        other => other,
+    };
+    // A wait without a typed cause only repeats the reason.
+    let said = waits
+        .iter()
+        .filter(|wait| !wait.cause.repeats(&reason))
+        .map(|wait| wait.describe(row));
+    let reasons: Vec<String> = Some(reason.clone())
+        .filter(|reason| !reason.is_empty())
+        .into_iter()
+        .chain(said)
+        .collect();
+    (state, reasons.join("; "))
+}
+
+pub(super) fn checks(rows: &[row::Volume], seen: &Observations) -> Vec<Check> {
+    let mut checks = Vec::new();
+    for row in rows {
+        for wait in overdue(row, seen) {
+            checks.push(check(
+                wait.cause.code(),
+                if wait.is_outage() {
+                    Severity::Error
+                } else {
+                    Severity::Warning
+                },
+                format!("volume {}: {}", row.name, wait.describe(row)),
+                format!("volume/{}", row.name),
+                &wait.remedy(row),
+            ));
+        }
+    }
+    checks
+}
