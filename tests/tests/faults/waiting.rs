@@ -1,12 +1,12 @@
 //! Faults that make a volume wait without any process dying: the status names each, and there is a way out.
 
-use anyhow::ensure;
-use stor_api::objects::VolumeState;
-use stor_tests::cluster::{self, CLIENT, Cluster, STORAGE, machine_of};
+use anyhow::{Context as _, ensure};
+use stor_api::objects::{PoolChange, VolumeState};
+use stor_tests::cluster::{self, CLIENT, Cluster, POOL, machine_of};
 use stor_tests::network::{Cut, DATA_PORT, Network, Traffic};
 use stor_tests::volume::{self, Volume};
 use stor_tests::writer::{OnLoss, Writer};
-use stor_tests::{process, skip};
+use stor_tests::{process, skip, wait};
 
 fn on_machines(what: &str, test: impl FnOnce(&mut Cluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
     if let Some(missing) = Network::missing() {
@@ -63,23 +63,37 @@ fn a_replica_behind_a_link_that_drops_large_packets_is_removed() -> anyhow::Resu
 #[test]
 fn a_volume_that_is_suspended_on_a_full_pool_can_be_moved() -> anyhow::Result<()> {
     on_machines("a move off a full pool", |cluster| {
-        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1"])?;
+        // The last member fills up while it keeps a map for the other one. A third pool is allowed by its tag.
+        let volume = Volume::create(cluster, "db1", volume::SIZE, &["s1", "s2"])?;
+        let tags = PoolChange {
+            tags: Some(vec!["for-db1".to_owned()]),
+            overprovision: None,
+        };
+        cluster.run(cluster.client().change_pool(POOL, "s3", &tags))?;
         let medium = volume.attach_socket()?;
         let writer = Writer::start(&medium, OnLoss::Fail)?;
         writer.wait_for(20)?;
         cluster.fill_disk("s1")?;
+        cluster.fill_disk("s2")?;
+        let shown = wait::that(wait::LONG, "writes have waited for space for too long", || {
+            let shown = volume.shown()?;
+            let overdue = shown.reason.contains("I/O on") && shown.reason.contains("is full");
+            Ok(if overdue { Ok(shown) } else { Err(shown.reason) })
+        })?;
+        ensure!(shown.state == VolumeState::Suspended, "{shown:?}");
         let check = cluster.wait_check("WAITING_FOR_SPACE")?;
-        ensure!(
-            check.remedy.contains("storctl replica move db1 --from s1"),
-            "{check:?}"
-        );
-        ensure!(volume.shown()?.state == VolumeState::Suspended);
+        ensure!(check.remedy.contains("storctl replica move db1"), "{check:?}");
 
-        let (code, _, said) =
-            cluster.storctl(&["replica", "move", "db1", "--from", "s1", "--to", STORAGE[1]])?;
+        let last = shown
+            .replicas
+            .iter()
+            .find(|replica| replica.in_sync)
+            .context("none is in sync")?;
+        let (code, _, said) = cluster.storctl(&["replica", "move", "db1", "--from", &last.node])?;
         ensure!(code == 0, "{said}");
         writer.wait_for(200)?;
         cluster.free_disk("s1")?;
+        cluster.free_disk("s2")?;
         volume.closes_well(CLIENT, &medium, writer.stop()?)
     })
 }

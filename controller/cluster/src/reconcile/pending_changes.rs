@@ -7,7 +7,7 @@ use stor_catalogue::Action;
 use stor_catalogue::row::{ReplicaPhase, Volume, VolumePhase};
 use stor_proto::satellite::ReplicaState;
 use stor_replication::ids::ReplicaId;
-use stor_replication::volume_row::{Change, MemberState, decide};
+use stor_replication::volume_row::{Change, EjectReason, MemberState, decide};
 
 use crate::observed::Observations;
 
@@ -53,7 +53,8 @@ pub(super) fn are_there(volume: &Volume, gone: &BTreeSet<ReplicaId>, seen: &Obse
 pub(super) fn replaced(volumes: &[Volume], seen: &Observations) -> Vec<Action> {
     let due = |volume: &Volume| {
         let id = volume.row.volume;
-        let old = volume.replaced(&volume.row);
+        let mut old = volume.replaced(&volume.row);
+        old.extend(replaced_and_full(volume));
         let there = are_there(volume, &old, seen);
         let asks = |replica: &ReplicaId| {
             volume.row.owner.is_some() && volume.row.in_sync().any(|member| member == *replica)
@@ -69,6 +70,27 @@ pub(super) fn replaced(volumes: &[Volume], seen: &Observations) -> Vec<Action> {
     };
     let sure = volumes.iter().filter(|volume| !volume.doubt);
     sure.flat_map(due).collect()
+}
+
+/// Replaced replicas that left the in-sync set for lack of space. They do not wait for the others to catch up: they get no
+/// more writes, and the move was meant to free their pool.
+fn replaced_and_full(volume: &Volume) -> impl Iterator<Item = ReplicaId> + '_ {
+    let member = |id: &ReplicaId| volume.row.replicas.get(id);
+    let ready =
+        move |id: &ReplicaId| member(id).is_some_and(|new| new.state == MemberState::InSync && !new.leaving);
+    let full = move |id: &ReplicaId| {
+        member(id).is_some_and(|old| {
+            matches!(
+                old.state,
+                MemberState::Stale {
+                    reason: EjectReason::NoSpace,
+                    ..
+                }
+            )
+        })
+    };
+    let moved = volume.places.iter().filter(move |(new, _)| ready(new));
+    moved.filter_map(|(_, place)| place.replaces).filter(full)
 }
 
 /// Volumes whose replicas are all as large as they are to be. One that is behind and away need not be: it grows when

@@ -10,6 +10,7 @@ use stor_api::objects::{Node, Replica, Tombstone, TombstoneState, Volume};
 use stor_api::size;
 use stor_catalogue::row;
 use stor_catalogue::snapshot::Snapshot;
+use stor_proto::FULL_BELOW;
 use stor_replication::volume_row::EjectReason;
 
 use super::evacuation;
@@ -230,6 +231,14 @@ fn pools(pools: &[Pool]) -> Vec<Check> {
             format!("pool/{}/{}", pool.name, pool.node),
         );
         match pool.state {
+            // It has not lost its disk, and must not be replaced.
+            PoolState::Failed if pool.capacity_bytes > 0 && pool.free_bytes < FULL_BELOW => checks.push(check(
+                "POOL_FAILED",
+                Severity::Error,
+                format!("pool {name} can't be used: {}", pool.error),
+                object,
+                "enlarge the pool, delete volumes or snapshots in it, or move replicas away: storctl rebalance",
+            )),
             PoolState::Failed => checks.push(check(
                 "POOL_FAILED",
                 Severity::Error,

@@ -283,6 +283,15 @@ impl<P: Clone> Replica<P> {
         for wait in std::mem::take(&mut self.waiting) {
             reply(out, wait.conn, &wait.header, status);
         }
+        // Only out-of-sync maps need new space. A member that kept them could store nothing else, and so could not even
+        // be read. Without its map the absent replica gets everything. The connection ends, because the engine may be
+        // in the middle of reading the map.
+        //= docs/replication.md#R15
+        let member = self.superblock.in_sync.contains(&self.id);
+        if error == DiskError::NoSpace && member && self.maps.drop_unstored(&mut self.superblock) {
+            let conn = self.session.as_ref().map(|session| session.conn);
+            conn.into_iter().for_each(|conn| self.start_over(conn, out));
+        }
     }
 
     //= docs/replication.md#R7

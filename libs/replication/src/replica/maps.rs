@@ -316,6 +316,20 @@ impl Maps {
         }
     }
 
+    /// Drops the out-of-sync maps that wait to be stored. Returns whether there were any.
+    pub(super) fn drop_unstored(&mut self, superblock: &mut Superblock) -> bool {
+        let slot = |page: &PageId| match page {
+            PageId::OutOfSync(slot, _) => Some(usize::from(*slot)),
+            PageId::Superblock | PageId::Dirty(_) => None,
+        };
+        let slots: BTreeSet<usize> = self.raise.iter().filter_map(slot).collect();
+        self.raise.retain(|page| slot(page).is_none());
+        for slot in &slots {
+            self.drop_slot(superblock, *slot);
+        }
+        !slots.is_empty()
+    }
+
     /// The replica has become larger. Nothing of the new part is dirty here; whether an absent one has it, nobody knows.
     pub(super) fn grow(&mut self, superblock: &Superblock) {
         let regions = superblock.size.div_ceil(REGION);

@@ -3,9 +3,11 @@
 //! and is cleared only by copies.
 
 use stor_replication::body::Body;
-use stor_replication::ids::ConfigSeq;
+use stor_replication::ids::{ConfigSeq, ConnId};
 use stor_replication::metadata_format::PageId;
-use stor_replication::wire::Kind;
+use stor_replication::replica::{Command, DiskError, Event};
+use stor_replication::wire::payloads::Roster;
+use stor_replication::wire::{Kind, Status, flags};
 
 use super::bench::{A, B, Bench, C, Rig, block, cache, pages, row, view};
 
@@ -170,4 +172,28 @@ fn who_joins_is_given_the_maps_of_those_who_stay_away() {
     assert_eq!(rig.proposed, []);
     rig.run(3000);
     assert_eq!(rig.proposed.len(), 1);
+}
+
+//= docs/replication.md#R15
+#[test]
+fn a_member_without_space_for_it_goes_on_without_it() {
+    let mut bench = Bench::new();
+    bench.open(1, view(1, 0), &[]);
+    let mut header = bench.header(Kind::StoreView, view(1, 1));
+    header.flags = flags::MEMBER;
+    let roster = Roster {
+        in_sync: vec![A, C],
+        absent: vec![(B, SINCE)],
+    };
+    bench.ask(1, header, Body::Bytes(roster.encode()));
+    bench.pending.clear();
+    let out = bench.step(Event::PagesStored {
+        result: Err(DiskError::NoSpace),
+    });
+    assert!(out.contains(&Command::Drop { conn: ConnId(1) }));
+    assert_eq!(pages(&bench.tick(2000)), [PageId::Superblock]);
+    bench.stored();
+    let mut bench = bench.restart(cache(1));
+    bench.open(2, view(1, 1), &[(B, SINCE)]);
+    assert_eq!(bench.map(2, view(1, 1), Some((B, SINCE))), Err(Status::NoMap));
 }
