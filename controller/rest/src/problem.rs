@@ -336,7 +336,7 @@ impl From<Refused> for Failure {
                 ..
             } => Self::new(StatusCode::UNPROCESSABLE_ENTITY, "smaller", title)
                 .because("Nobody knows whether the part that would go is used.")
-                .remedy("make a smaller volume and copy what is in it"),
+                .remedy("make a smaller volume and copy what is in it; a pending resize can be cancelled: storctl volume resize VOLUME --cancel"),
             Refused::View { .. } => Self::conflict("changed", title).remedy("ask again"),
         }
     }

@@ -25,6 +25,19 @@ pub(super) async fn resize(context: &Context, name: &str, wanted: VolumeSize) ->
         name,
         change: &change,
     };
+    // The API refuses a size below a pending target, so that a repeated request cannot undo a resize.
+    let before = context.client.volume(name).await?;
+    let replaces = |target: &u64| (before.size_bytes..*target).contains(&wanted.bytes);
+    if let Some(target) = before.growing_to_bytes.filter(replaces) {
+        if context.planned(&Wish::CancelResize { name }).await? {
+            return Ok(());
+        }
+        context.client.cancel_resize(name).await?;
+        context.out.remark(&format!(
+            "the pending resize to {} is cancelled",
+            size::format(target)
+        ));
+    }
     if context.planned(&wish).await? {
         return Ok(());
     }
@@ -61,7 +74,7 @@ async fn look(client: &Client, name: &str, bytes: u64) -> Result<Look<Volume>, F
         return Ok(Look::Done(volume));
     }
     if volume.growing_to_bytes.is_none_or(|target| target < bytes) {
-        let title = format!("the resize of volume {name} was cancelled or lowered");
+        let title = format!("the resize of volume {name} was cancelled");
         return Err(Failure::new(Exit::Conflict, title).help("`storctl audit list` shows who changed it"));
     }
     let waits: Vec<&str> = volume

@@ -6,16 +6,13 @@ use stor_replication::volume_row::{EjectReason, MemberState, Refusal};
 use super::view_change::refused;
 use super::{Apply, Done, Weight, expect_revision};
 use crate::feature_version::FAULT_RECOVERY;
-use crate::outcome::{Kind, Object, Outcome, Refused};
+use crate::outcome::{Kind, Object, Outcome};
 
 impl Apply<'_> {
     pub(super) async fn accept_rollback(&mut self, id: VolumeId, expect: u64, replica: ReplicaId) -> Done {
         let volume = self.need_known(id).await?;
         let object = Object::new(Kind::Volume, &volume.name);
-        if self.level < FAULT_RECOVERY {
-            let state = "cannot take older data before every controller is upgraded".into();
-            return Err(Refused::State { object, state }.into());
-        }
+        self.need_level(FAULT_RECOVERY, &object)?;
         expect_revision(&object, Some(expect), volume.row.revision)?;
         if let Some(node) = volume.row.owner.clone() {
             return Err(refused(&volume, Refusal::Attached { node }).into());

@@ -7,7 +7,7 @@ use stor_replication::ids::ReplicaId;
 
 use super::pool::pool_object;
 use super::{Apply, Done, Weight, expect_revision, json};
-use crate::command::PoolWish;
+use crate::command::{Leaving, PoolWish};
 use crate::feature_version::FAULT_RECOVERY;
 use crate::load::{self, Which};
 use crate::outcome::{Outcome, Refused};
@@ -92,8 +92,8 @@ impl Apply<'_> {
         Ok(Outcome::Changed)
     }
 
-    /// The volumes and snapshots that have no good copy outside this pool. A copy in another failed pool does
-    /// not count.
+    /// The volumes and snapshots that have no good copy outside this pool. A copy in another failed pool or on
+    /// a node that is offline does not count.
     async fn last_copies(&mut self, name: &str, node: &str) -> Done<Vec<String>> {
         let mut last = Vec::new();
         for volume in load::volumes_which(self.conn, Which::On(node)).await? {
@@ -105,8 +105,9 @@ impl Apply<'_> {
             for id in volume.row.in_sync() {
                 if is_here(&id) {
                     here = true;
-                } else if !self.replica_has_failed(&volume, id).await? {
-                    elsewhere = true;
+                } else if let Some((_, node)) = location(&volume, id) {
+                    elsewhere |=
+                        self.is_reachable(node).await? && !self.replica_has_failed(&volume, id).await?;
                 }
             }
             // After a catalogue restore, the recorded in-sync set may be out of date.
@@ -120,6 +121,7 @@ impl Apply<'_> {
             for copy in one.copies.values() {
                 elsewhere |= copy.phase == CopyPhase::Ready
                     && !copy.is_at(node, name)
+                    && self.is_reachable(&copy.node).await?
                     && !self.pool_has_failed(&copy.pool, &copy.node).await?;
             }
             if !elsewhere {
@@ -127,6 +129,11 @@ impl Apply<'_> {
             }
         }
         Ok(last)
+    }
+
+    async fn is_reachable(&mut self, node: &str) -> Done<bool> {
+        let node = load::node(self.conn, node).await?;
+        Ok(node.is_some_and(|node| node.offline_since.is_none() && node.leaving != Some(Leaving::Lost)))
     }
 
     async fn pool_has_failed(&mut self, name: &str, node: &str) -> Done<bool> {

@@ -290,15 +290,8 @@ impl Apply<'_> {
         }
         expect_revision(&object, expect, volume.row.revision)?;
         if size < wanted {
-            let least = if self.level >= FAULT_RECOVERY {
-                volume.row.size
-            } else {
-                wanted
-            };
-            if size < least {
-                return Err(refused(&volume, Refusal::Smaller { size: least }).into());
-            }
-            return self.lower_target(&volume, size).await;
+            // A repeated older request must not undo a pending resize; that takes a cancellation.
+            return Err(refused(&volume, Refusal::Smaller { size: wanted }).into());
         }
         self.check_quota(volume.wish.tenant.as_deref(), (0, size - wanted), &[])
             .await?;
@@ -361,7 +354,7 @@ impl Apply<'_> {
         if volume.row.size >= size {
             return Ok(Outcome::Unchanged);
         }
-        // The resize was cancelled or lowered after this was proposed.
+        // The resize was cancelled after this was proposed.
         if self.level >= FAULT_RECOVERY && volume.grow_to.is_none_or(|target| target < size) {
             return Ok(Outcome::Unchanged);
         }

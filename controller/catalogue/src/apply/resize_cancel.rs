@@ -1,4 +1,4 @@
-//! Cancelling a pending resize, or lowering its target.
+//! Cancelling a pending resize.
 //!
 //! Only the target changes. Nothing is written beyond the volume's size before the volume itself has grown, so a
 //! replica that has already grown just keeps an unused tail of zeroes (rule G3).
@@ -8,7 +8,6 @@ use stor_api::size;
 use super::{Apply, Done, Weight, expect_revision};
 use crate::feature_version::FAULT_RECOVERY;
 use crate::outcome::{Kind, Object, Outcome, Refused};
-use crate::row::Volume;
 use crate::sql;
 
 impl Apply<'_> {
@@ -23,11 +22,6 @@ impl Apply<'_> {
             return Ok(Outcome::Unchanged);
         }
         expect_revision(&object, expect, volume.row.revision)?;
-        self.lower_target(&volume, volume.row.size).await
-    }
-
-    /// Lowers the target of a pending resize. A target equal to the volume's size cancels it.
-    pub(super) async fn lower_target(&mut self, volume: &Volume, target: u64) -> Done {
         if self.dry {
             return Ok(Outcome::Changed);
         }
@@ -35,18 +29,11 @@ impl Apply<'_> {
             .bind(volume.row.volume.to_string())
             .execute(&mut *self.conn)
             .await?;
-        let pending = (target > volume.row.size).then_some(target);
-        self.set_grow_to(volume.row.volume, pending).await?;
-        self.touch_replica_nodes(volume).await?;
-        let (name, size) = (&volume.name, size::format(target));
-        let (kind, message) = match pending {
-            Some(_) => ("volume-growing", format!("Volume {name} grows only to {size}.")),
-            None => (
-                "resize-cancelled",
-                format!("The resize of volume {name} was cancelled; it keeps {size}."),
-            ),
-        };
-        self.event(Weight::Info, kind, &Object::new(Kind::Volume, name), &message)
+        self.set_grow_to(volume.row.volume, None).await?;
+        self.touch_replica_nodes(&volume).await?;
+        let size = size::format(volume.row.size);
+        let message = format!("The resize of volume {name} was cancelled; it keeps {size}.");
+        self.event(Weight::Info, "resize-cancelled", &object, &message)
             .await?;
         Ok(Outcome::Changed)
     }

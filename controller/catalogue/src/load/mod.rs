@@ -346,7 +346,7 @@ pub fn pools_unready(conn: &mut SqliteConnection) -> Loading<'_, Vec<(String, St
     Box::pin(async move { sqlx::query_as(sql::POOLS_UNREADY).fetch_all(conn).await })
 }
 
-/// By volume name, the size that replicas may have reached during a resize that was cancelled or lowered.
+/// By volume name, the size that replicas may have reached during a resize that was cancelled.
 pub fn cancelled_sizes(conn: &mut SqliteConnection) -> Loading<'_, BTreeMap<String, u64>> {
     Box::pin(async move {
         let sizes: Vec<(String, u64)> = sqlx::query_as(sql::CANCELLED_SIZES).fetch_all(conn).await?;

@@ -117,3 +117,20 @@ async fn nothing_is_replaced_until_every_controller_is_upgraded() {
         Err(Refused::State { .. })
     ));
 }
+
+#[tokio::test]
+async fn a_copy_on_a_node_that_is_offline_is_not_a_good_copy() {
+    let mut c = with_snapshot().await;
+    for online in [true, false] {
+        c.run(Action::NodeConnection {
+            name: "s2".into(),
+            online,
+        })
+        .await
+        .unwrap();
+    }
+    let Err(Refused::InUse { by, .. }) = c.run(replace("s1", 4, false)).await else {
+        panic!("s2 may never come back");
+    };
+    assert_eq!(by, "it holds the last good copy of volume v1, snapshot v1@a");
+}

@@ -1,4 +1,4 @@
-//! Resizes that are cancelled or lowered while they are pending.
+//! Resizes that are cancelled while they are pending.
 
 use super::fixture::{GIB, id, with_volume};
 use super::*;
@@ -42,11 +42,12 @@ async fn a_cancelled_resize_is_not_completed_by_a_late_command() {
 }
 
 #[tokio::test]
-async fn the_target_can_be_lowered_down_to_the_size_of_the_volume() {
+async fn a_smaller_target_needs_a_cancellation_first() {
     let mut c = with_volume().await;
     c.run(resize(40)).await.unwrap();
-    assert!(c.run(resize(9)).await.is_err());
-    assert_eq!(c.run(resize(30)).await, Ok(Outcome::Changed));
+    assert!(c.run(resize(10)).await.is_err());
+    assert!(c.run(resize(20)).await.is_err());
+    c.run(cancel()).await.unwrap();
     assert_eq!(c.run(resize(20)).await, Ok(Outcome::Changed));
     assert_eq!(c.run(grown(40)).await, Ok(Outcome::Unchanged));
     c.run(grown(20)).await.unwrap();
@@ -56,7 +57,7 @@ async fn the_target_can_be_lowered_down_to_the_size_of_the_volume() {
 }
 
 #[tokio::test]
-async fn nothing_is_lowered_until_every_controller_is_upgraded() {
+async fn nothing_is_cancelled_until_every_controller_is_upgraded() {
     let mut c = with_volume().await;
     c.run(Action::InitCluster { id: Uuid::nil() }).await.unwrap();
     c.run(Action::RaiseLevel { to: DIFFERENCES_KEPT }).await.unwrap();

@@ -173,7 +173,7 @@ fn steps(volume: &row::Volume, spec: &ReplicaSpec, placement: &Placement) -> Vec
 }
 
 /// The last replicas that can be reached are not given away without being told so twice.
-pub(super) fn refuse_loss(volume: &row::Volume, gone: &[ReplicaId], look: &Look) -> Result<()> {
+pub fn refuse_loss(volume: &row::Volume, gone: &[ReplicaId], look: &Look) -> Result<()> {
     let stays = |one: &stor_api::objects::Replica| gone.iter().all(|gone| gone.0 != one.id);
     let good = |one: &stor_api::objects::Replica| {
         stays(one)

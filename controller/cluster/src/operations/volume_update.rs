@@ -82,12 +82,7 @@ async fn grow_to(
             Vec::new()
         },
     };
-    let steps = if grows {
-        growth(volume, bytes)
-    } else {
-        vec![format!("cancel the resize of volume {}", volume.name)]
-    };
-    Ok((action, steps))
+    Ok((action, growth(volume, bytes)))
 }
 
 fn limit(volume: &row::Volume, expect: Option<u64>, limits: Limits) -> (Action, Vec<String>) {

@@ -227,7 +227,10 @@ fn fate(
     if lost && !source {
         return Fate::Stuck("no other replica has all writes".into());
     }
-    if !lost
+    // A pool that has only just failed may be back in a moment, and its replica may be the right one (C2).
+    let given_up = causes.node(volume, replica).is_some_and(|empty| empty.lost)
+        || causes.failures.is_due(volume, replica);
+    if !given_up
         && let Some(differ) = volume.differing()
         && is(&replica, |member| member.state == MemberState::InSync)
     {

@@ -10,6 +10,7 @@ use stor_replication::ids::ReplicaId;
 use stor_replication::volume_row::{Change, EjectReason, MemberState, decide};
 
 use crate::observed::Observations;
+use crate::status::is_rolled_back;
 
 /// Replicas that were to go when their engine ended before it could let them. Of a volume that ended in order they go
 /// when those that stay are there; of any other, healing starts an engine.
@@ -35,7 +36,7 @@ fn may_leave(volume: &Volume, replica: ReplicaId) -> bool {
     volume.phase == VolumePhase::Available && decide(&volume.row, &Change::Leave { replica }).is_ok()
 }
 
-/// Whether members stay when these are gone, too, and all of them are there.
+/// Whether members stay when these are gone, too, and all of them are there and current.
 pub(super) fn are_there(volume: &Volume, gone: &BTreeSet<ReplicaId>, seen: &Observations) -> bool {
     let replicas = volume.row.replicas.iter();
     let mut stay = replicas
@@ -45,6 +46,7 @@ pub(super) fn are_there(volume: &Volume, gone: &BTreeSet<ReplicaId>, seen: &Obse
         && stay.all(|(id, member)| {
             let report = seen.replica(&member.node, volume.row.volume, *id);
             report.is_some_and(|report| report.state() == ReplicaState::Ready)
+                && !is_rolled_back(volume, *id, seen)
         })
 }
 

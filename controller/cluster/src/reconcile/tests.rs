@@ -544,3 +544,24 @@ pub(super) fn node_row(name: &str) -> Node {
         tenant: None,
     }
 }
+
+#[test]
+fn a_replica_does_not_leave_while_the_one_that_stays_is_rolled_back() {
+    let mut volume = volume();
+    volume.row.clean = true;
+    for (id, member) in &mut volume.row.replicas {
+        (member.state, member.milestone, member.leaving) = (MemberState::InSync, Milestone(8), id.0 == 0);
+    }
+    for (shown, leaves) in [(8, 1), (7, 0)] {
+        let now = Instant::now();
+        let mut s2 = seen(now, Vec::new()).last("s2").unwrap().clone();
+        s2.replicas
+            .values_mut()
+            .for_each(|report| report.milestone = shown);
+        let seen = Observations::new([("s2".to_owned(), Arc::new(s2))].into(), now);
+        assert_eq!(
+            pending_changes::leaving(std::slice::from_ref(&volume), &seen).len(),
+            leaves
+        );
+    }
+}

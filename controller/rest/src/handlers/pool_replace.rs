@@ -10,8 +10,10 @@ use stor_catalogue::load::{self, Which};
 use stor_catalogue::{Action, Refused, row};
 use stor_cluster::cluster::Context;
 use stor_cluster::observed::Observations;
+use stor_cluster::operations::replicas::refuse_loss;
 use stor_cluster::placement::failed_pools::has_failed;
 use stor_proto::Features;
+use stor_replication::ids::ReplicaId;
 
 use super::pool_backing::{self, Disks};
 use super::pools::show_pool;
@@ -57,9 +59,16 @@ pub(super) async fn replace(
     let mut look = ctx.look().await?;
     // Also keeps the command out of the log while an older controller could not decode it.
     look.check(&action).await?.map_err(refusal)?;
+    let volumes = load::volumes_which(look.rows(), Which::On(&node)).await?;
+    let held = volumes
+        .iter()
+        .filter(|volume| !replicas_in(volume, &row).is_empty());
+    // The catalogue does not know which of the other replicas are missing, damaged or rolled back.
+    let available = |volume: &&row::Volume| volume.phase == row::VolumePhase::Available && !manner.force;
+    for volume in held.clone().filter(available) {
+        refuse_loss(volume, &replicas_in(volume, &row), &look)?;
+    }
     if manner.dry_run {
-        let volumes = load::volumes_which(look.rows(), Which::On(&node)).await?;
-        let held = volumes.iter().filter(|volume| has_replica_in(volume, &row));
         steps.extend(held.map(|volume| format!("rebuild the replica of volume {}", volume.name)));
         return Ok(plan(steps, Vec::new()));
     }
@@ -123,11 +132,12 @@ fn spec(row: &row::Pool, mut storage: PoolReplacement) -> Result<PoolSpec, Failu
     })
 }
 
-fn has_replica_in(volume: &row::Volume, pool: &row::Pool) -> bool {
-    volume.row.replicas.iter().any(|(id, member)| {
+fn replicas_in(volume: &row::Volume, pool: &row::Pool) -> Vec<ReplicaId> {
+    let here = volume.row.replicas.iter().filter(|(id, member)| {
         let place = volume.places.get(id);
         member.node == pool.wish.node && place.is_some_and(|place| place.pool == pool.wish.name)
-    })
+    });
+    here.map(|(id, _)| *id).collect()
 }
 
 fn refusal(refused: Refused) -> Failure {

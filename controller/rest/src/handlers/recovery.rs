@@ -89,6 +89,8 @@ pub(super) async fn adopt(
         let (id, row) = chosen(&mut look, &name, spec.id.as_deref()).await?;
         if let Some(row) = row.as_ref().filter(|row| !row.doubt) {
             if let Some((action, node)) = accept_rollback(row, &look.seen) {
+                // Keeps the command out of the log while an older controller could not decode it.
+                look.check(&action).await??;
                 drop(look);
                 return adopt_rolled_back(&ctx, &name, (action, node), force, manner.dry_run).await;
             }

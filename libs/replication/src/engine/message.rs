@@ -250,8 +250,9 @@ impl<P: Clone> Engine<P> {
         if matches!(sent.kind, Kind::Write | Kind::Flush | Kind::StoreView) {
             peer.proved = now;
         }
-        if matches!(sent.kind, Kind::Write | Kind::Read) {
-            peer.timed_out = false;
+        if peer.timed_out && sent.purpose.lasts() {
+            let moved_data = matches!(sent.kind, Kind::Write | Kind::Read);
+            peer.timed_out = !moved_data && peer.sent.values().any(|owed| owed.purpose.lasts());
         }
         if sent.kind == Kind::Write {
             peer.write_latency.record(now, now.since(sent.at));

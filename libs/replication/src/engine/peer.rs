@@ -87,7 +87,7 @@ pub(super) struct Peer<P> {
     pub(super) full: bool,
     /// Requests that stayed unanswered over lost connections.
     pub(super) stall: Option<Stall>,
-    /// A connection was dropped with requests unanswered, and it has read or written nothing since.
+    /// A connection was dropped with requests unanswered, and it has since neither moved data nor caught up with them.
     pub(super) timed_out: bool,
     pub(super) write_latency: Latency,
     /// It is being brought up to date.

@@ -1,6 +1,6 @@
 //! Replicas that can be reached but hold a volume up: lost packets, slow answers, a full pool.
 
-use stor_replication::engine::{Event, REQUEST_DEADLINE, ReplicaFault};
+use stor_replication::engine::{Event, REQUEST_DEADLINE, ReplicaFault, Request};
 use stor_replication::range::ByteRange;
 use stor_replication::volume_row::{Change, EjectReason};
 use stor_replication::wire::{Kind, Status};
@@ -73,6 +73,16 @@ fn a_member_gets_the_whole_deadline_again_after_an_outage_of_all() {
     assert_eq!(rig.proposed, []);
     rig.run(100);
     assert!(rig.is_done(1));
+}
+
+#[test]
+fn a_member_is_not_stalled_once_it_has_answered_what_timed_out() {
+    let mut rig = Rig::serving(row(&[A], &[], 1));
+    rig.submit(1, Request::Flush);
+    rig.run_if(4000, |_| false);
+    rig.run(2000);
+    assert!(rig.is_done(1) && !rig.closed.is_empty());
+    assert_eq!(rig.engine.replica_faults(rig.now), []);
 }
 
 #[test]
