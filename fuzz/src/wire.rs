@@ -5,7 +5,7 @@ use stor_replication::metadata_format::{
     Copy, PAGE, PageId, Superblock, decode_copy, decode_superblock, encode_page, newest,
 };
 use stor_replication::wire::payloads::{Info, Roster};
-use stor_replication::wire::{Framed, HEADER, MAX_PAYLOAD, crc32c};
+use stor_replication::wire::{Features, Framed, HEADER, MAX_PAYLOAD, crc32c};
 use uuid::Uuid;
 
 use crate::bytes::Bytes;
@@ -35,7 +35,16 @@ pub(crate) fn frame(input: &[u8]) {
         };
         assert!(framed.payload <= MAX_PAYLOAD, "a payload is too long");
         let again = framed.header.encode(framed.payload, framed.payload_crc);
-        assert_eq!(Framed::try_from(&again), Ok(framed), "a frame does not come back");
+        // A header is always encoded with the features of this version.
+        let expected = Framed {
+            features: Features::SUPPORTED,
+            ..framed
+        };
+        assert_eq!(
+            Framed::try_from(&again),
+            Ok(expected),
+            "a frame does not come back"
+        );
     }
 }
 

@@ -28,10 +28,11 @@ enum For {
 }
 
 /// What is allowed.
-const TABLE: [(&str, For); 13] = [
+const TABLE: [(&str, For); 15] = [
     // Checked by its token.
     ("/stor.trust.v1.Members/Join", For::Everybody),
     ("/stor.trust.v1.Members/Level", For::Controllers),
+    ("/stor.trust.v1.Members/Space", For::Controllers),
     ("/stor.trust.v1.Members/Renew", For::Nodes),
     ("/stor.trust.v1.Members/Authority", For::Controllers),
     ("/stor.trust.v1.Members/Succeed", For::Controllers),
@@ -41,6 +42,7 @@ const TABLE: [(&str, For); 13] = [
     ("/stor.peer.v1.Peer/Snapshot", For::Controllers),
     ("/stor.peer.v1.Peer/Forward", For::Controllers),
     ("/stor.peer.v1.Peer/Identify", For::Everybody),
+    ("/stor.peer.v1.Peer/Announce", For::Everybody),
     ("/stor.peer.v1.Peer/Join", For::Controllers),
     ("/stor.peer.v1.Keys/PublicKey", For::Controllers),
 ];

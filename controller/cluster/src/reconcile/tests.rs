@@ -560,7 +560,7 @@ fn a_replica_does_not_leave_while_the_one_that_stays_is_rolled_back() {
             .for_each(|report| report.milestone = shown);
         let seen = Observations::new([("s2".to_owned(), Arc::new(s2))].into(), now);
         assert_eq!(
-            pending_changes::leaving(std::slice::from_ref(&volume), &seen).len(),
+            super::pending_changes::leaving(std::slice::from_ref(&volume), &seen).len(),
             leaves
         );
     }
