@@ -10,6 +10,7 @@ mod nbd;
 mod pods;
 mod power;
 mod thin;
+mod thin_adopt;
 mod thin_discard;
 mod thin_full;
 mod thin_left;
