@@ -42,7 +42,7 @@ const TABLE: [(&str, For); 15] = [
     ("/stor.peer.v1.Peer/Snapshot", For::Controllers),
     ("/stor.peer.v1.Peer/Forward", For::Controllers),
     ("/stor.peer.v1.Peer/Identify", For::Everybody),
-    ("/stor.peer.v1.Peer/Announce", For::Everybody),
+    ("/stor.peer.v1.Peer/Announce", For::Controllers),
     ("/stor.peer.v1.Peer/Join", For::Controllers),
     ("/stor.peer.v1.Keys/PublicKey", For::Controllers),
 ];

@@ -288,9 +288,12 @@ impl<P: Clone> Replica<P> {
         // in the middle of reading the map.
         //= docs/replication.md#R15
         let member = self.superblock.in_sync.contains(&self.id);
-        if error == DiskError::NoSpace && member && self.maps.drop_unstored(&mut self.superblock) {
-            let conn = self.session.as_ref().map(|session| session.conn);
-            conn.into_iter().for_each(|conn| self.start_over(conn, out));
+        if error == DiskError::NoSpace
+            && member
+            && self.maps.drop_unstored(&mut self.superblock)
+            && let Some(conn) = self.session.as_ref().map(|session| session.conn)
+        {
+            self.start_over(conn, out);
         }
     }
 
