@@ -94,7 +94,12 @@ fn a_directory_that_can_be_no_pool_is_refused_and_left_alone() -> anyhow::Result
                 // Full first, then read-only.
                 fill_up(&disk)?;
                 refused(cluster, &disk, &["full"])?;
-                sh(&format!("rm {0}/fill && mount -o remount,ro {0}", disk.display()))?;
+                fs::remove_file(disk.join("fill"))?;
+                // The refusal is answered before the satellite has given the directory back.
+                wait::that(wait::LONG, "no file on it is open for writing", || {
+                    let remounted = sh(&format!("mount -o remount,ro {}", disk.display()));
+                    Ok(remounted.map_err(|error| error.to_string()))
+                })?;
                 refused(cluster, &disk, &["read-only"])?;
                 sh(&format!("mount -o remount,rw {}", disk.display()))?;
                 // Nothing was wrong with the directory itself.

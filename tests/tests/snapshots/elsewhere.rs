@@ -103,7 +103,8 @@ fn restore_from_full_pool(reported: bool) -> anyhow::Result<()> {
             "volume create late 32Mi --from-snapshot gold@v1 --replicas 2",
         )?;
         let late = Volume::of(cluster, "late");
-        let nodes: Vec<String> = settled(&late)?.replicas.into_iter().map(|one| one.node).collect();
+        let mut nodes: Vec<String> = settled(&late)?.replicas.into_iter().map(|one| one.node).collect();
+        nodes.sort();
         ensure!(nodes == ["s2", "s3"], "{nodes:?}");
         wait::until(wait::LONG, "the transferred copies are deleted", || {
             Ok(cluster.run(cluster.client().snapshot("gold", "v1"))?.copies.len() == 1)

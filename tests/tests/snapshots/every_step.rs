@@ -218,6 +218,10 @@ fn round(
     death: Death<'_>,
 ) -> anyhow::Result<BTreeSet<(String, String)>> {
     let _device = lock_device_name(operation)?;
+    if !operation.prepare.is_empty() {
+        // A replica that rejoins after the last round's death would void a snapshot that the preparation takes.
+        Volume::of(cluster, "base").wait_in_sync()?;
+    }
     for command in operation.prepare {
         run(cluster, command)?;
         if *command == NEW {
