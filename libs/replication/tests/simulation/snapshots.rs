@@ -46,6 +46,8 @@ impl Snapshots {
         for ready in self.ready.values_mut() {
             ready.members.retain(|member| *member != replica);
         }
+        self.rolled_back
+            .extend(self.wanted.map(|(snapshot, ..)| (snapshot, replica)));
     }
 }
 
@@ -55,6 +57,8 @@ pub(crate) struct Snapshots {
     /// The one that is to be made: since when it is asked for, in the oracle's time and the world's.
     wanted: Option<(SnapshotId, u64, u64)>,
     pub(crate) ready: BTreeMap<SnapshotId, Ready>,
+    /// Replicas whose disk was replaced while the catalogue had not yet heard that the snapshot is ready.
+    rolled_back: BTreeSet<(SnapshotId, ReplicaId)>,
     pub(crate) failed: u64,
     /// Copies made anew, and those under way.
     pub(crate) recopied: u64,
@@ -191,6 +195,15 @@ impl World {
     }
 
     pub(crate) fn check_snapshot(&mut self, snapshot: SnapshotId) {
+        let rolled_back = self.snapshots.rolled_back.iter();
+        let lost: Vec<ReplicaId> = rolled_back
+            .filter(|(of, replica)| *of == snapshot && self.copy_of(*replica, snapshot).is_none())
+            .map(|(_, replica)| *replica)
+            .collect();
+        if let Some(ready) = self.snapshots.ready.get_mut(&snapshot) {
+            ready.members.retain(|member| !lost.contains(member));
+            self.snapshots.rolled_back.retain(|(of, _)| *of != snapshot);
+        }
         let Some(ready) = self.snapshots.ready.get(&snapshot) else {
             return;
         };
