@@ -1,7 +1,8 @@
-# Stor's driver for a cluster that has no Helm: what the chart makes of its usual settings. Change the controllers' addresses
-# and the tenant, here kc1, and make the secret as docs/kubernetes.md says; then: kubectl apply -f stor.yaml
-# The snapshot controller and its resources have to be there (kubernetes-csi/external-snapshotter); without, take out the
-# VolumeSnapshotClass and the container `snapshotter`.
+# The Stor CSI driver for clusters without Helm, generated from the chart with its default values.
+# Replace the controller addresses and the tenant (kc1), and create the Secret as described in
+# docs/install/kubernetes.md. Then run: kubectl apply -f stor.yaml
+# Snapshots require the snapshot controller and its CRDs (kubernetes-csi/external-snapshotter). If they are
+# not installed, remove the VolumeSnapshotClass and the `snapshotter` container.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -19,7 +20,7 @@ metadata:
     app.kubernetes.io/instance: stor
     app.kubernetes.io/version: "0.1.0"
 ---
-# What Kubernetes' own sidecars need; Stor's programs ask Kubernetes nothing.
+# Permissions for the Kubernetes CSI sidecars. Stor's own processes do not call the Kubernetes API.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -56,7 +57,7 @@ rules:
   - apiGroups: [snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
     resources: [volumesnapshotclasses, volumegroupsnapshotclasses]
     verbs: [get, list, watch]
-  # A snapshot that a claim is being made of is kept from being deleted.
+  # Protects a snapshot from deletion while a claim is being created from it.
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshots]
     verbs: [get, list, watch, update]
@@ -84,7 +85,7 @@ subjects:
     name: stor-controller
     namespace: stor
 ---
-# One of several replicas works: they agree by a lease.
+# Leader election: the controller pods use a lease to choose the active one.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -340,7 +341,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
-      # The drivers of devices speak to programs in the machine's own network; engines outlive the pod among its processes.
+      # The kernel's block device drivers communicate with processes in the host's network namespace. The
+      # host's PID namespace lets engines outlive the pod.
       hostNetwork: true
       hostPID: true
       dnsPolicy: ClusterFirstWithHostNet
@@ -390,7 +392,7 @@ spec:
         - name: registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0
           args: [--csi-address=/csi/csi.sock, --kubelet-registration-path=/var/lib/kubelet/plugins/csi.stor.dev/csi.sock]
-          # Where SELinux is enforced, the driver's socket is closed to others.
+          # With SELinux enforcing, an unprivileged container cannot open the driver's socket.
           securityContext: {privileged: true}
           volumeMounts:
             - {name: csi, mountPath: /csi}
@@ -401,7 +403,7 @@ spec:
         - {name: registry, hostPath: {path: /var/lib/kubelet/plugins_registry, type: DirectoryOrCreate}}
         - {name: dev, hostPath: {path: /dev}}
         - {name: groups, hostPath: {path: /sys/fs/cgroup}}
-        # Of engines, which outlive the pod, where the kubelet's directory is too deep for them.
+        # Holds the sockets of engines, which outlive the pod, if a path in the kubelet directory is too long.
         - {name: sockets, hostPath: {path: /run/stor, type: DirectoryOrCreate}}
         - {name: modules, hostPath: {path: /lib/modules}}
         - name: secret

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: stor
-description: Volumes of a Stor cluster for Kubernetes
+description: CSI driver for Stor replicated block storage
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

@@ -1,32 +1,37 @@
-# Settings of the chart, with their defaults. What has none has to be given: controllers, tenant.
+# Chart values and their defaults. `controllers` and `tenant` are required. See docs/install/kubernetes.md.
 
-# Hosts or addresses of Stor's controllers; one is enough to begin with, all are better.
+# Host names or IP addresses of the Stor controllers. One is enough to start, but list all for failover.
 controllers: []
-# Ports on which controllers take requests of the API, and satellites.
+# Controller ports for the REST API and for satellites.
 apiPort: 3370
 satellitePort: 3369
 
-# What this Kubernetes cluster is to Stor (`storctl tenant create`). Names of its volumes and nodes begin with it.
+# Stor tenant of this Kubernetes cluster (`storctl tenant create`). The tenant name is the prefix of its
+# volume and node names.
 tenant: ""
-# Secret in the release's namespace with the keys `token` (`storctl tenant token`) and `join-token` (`storctl tenant join-token`).
+# Secret in the release's namespace, with the keys `token` (from `storctl tenant token`) and `join-token`
+# (from `storctl tenant join-token`).
 secret: stor
 
-# Made by deploy/image/build, and pushed to where the cluster gets its images.
+# Build the image with deploy/image/build and push it to a registry that the cluster can pull from.
 image:
   repository: stor
-  tag: ""             # the chart's appVersion
+  tag: ""             # defaults to the chart's appVersion
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Name of the driver, as StorageClasses have it. Two installations in one cluster need two, and other names for the classes below.
+# Driver name, used as the provisioner in StorageClasses. Each installation in a cluster needs its own driver
+# name and its own names for the classes below.
 driver: csi.stor.dev
 
-# Where the kubelets have their data: /var/lib/k0s/kubelet, /var/snap/microk8s/common/var/lib/kubelet, …
+# Data directory of the kubelet. Some distributions use another one, such as /var/lib/k0s/kubelet or
+# /var/snap/microk8s/common/var/lib/kubelet.
 kubeletDir: /var/lib/kubelet
 
 controller:
-  replicas: 2         # one works, the others stand by
-  # Seconds in which a node that answers has to let go of a volume that nobody uses any more; then it is cut off from it.
+  replicas: 2         # one is active, the others are on standby
+  # Seconds that an online node has to release a volume that is no longer in use. After that, the volume is
+  # forcibly detached.
   cutOffSeconds: 60
   resources:
     requests: {cpu: 10m, memory: 32Mi}
@@ -36,23 +41,26 @@ controller:
   affinity: {}
 
 node:
-  # How volumes may become devices; the first that works is taken. Empty: ublk, nbd, fuse, socket.
+  # Transports that a node may use to expose volumes; the first one that works is used. If empty: ublk, nbd,
+  # fuse, socket.
   transports: ""
-  # Most volumes on a node; 0: no limit.
+  # Maximum number of volumes per node; 0 for no limit.
   maxVolumes: 0
-  # Seconds for which a pod's end waits for a volume that does not answer; then what the pod had not synced is lost.
+  # Seconds that a terminating pod waits for an unresponsive volume. After that, data that the pod has not
+  # synced is lost.
   unmountSeconds: 300
-  # Engines outlive the pod in it. Empty where nodes have control groups of version 1: there volumes have to be out of use
-  # before the pod is restarted.
+  # Control group (cgroup) in which engines outlive the pod. Set it to "" if the nodes use cgroup v1. On such
+  # nodes, stop using the volumes before you restart the pod.
   controlGroup: /sys/fs/cgroup/stor
   resources:
     requests: {cpu: 20m, memory: 64Mi}
   nodeSelector: {}
-  # On every node that may run a pod with a volume.
+  # The pod must run on every node that may run a pod with a Stor volume.
   tolerations:
     - operator: Exists
 
-# Further settings of a StorageClass: parameters class, pool, replicas, tags, spread, together, minInSync, mkfsOptions.
+# StorageClasses to create. Supported parameters: class, pool, replicas, tags, spread, together, minInSync and
+# mkfsOptions. See docs/admin/kubernetes.md.
 storageClasses:
   - name: stor
     default: false
@@ -62,32 +70,35 @@ storageClasses:
     parameters: {tags: fast}
   - name: stor-slow
     parameters: {tags: slow}
-  # For disks of virtual machines: claims with `volumeMode: Block`.
+  # For virtual machine disks: claims with `volumeMode: Block`.
   - name: stor-block
     parameters: {}
   - name: stor-xfs
     fsType: xfs
     parameters: {}
 
-# Need the snapshot controller and its resources in the cluster (kubernetes-csi/external-snapshotter): left out where these are
-# not there, unless `always` is set. After they have come: `helm upgrade`.
+# Snapshots require the snapshot controller and its CRDs (kubernetes-csi/external-snapshotter). If the CRDs
+# are missing, the chart omits snapshot support unless `always` is set. Run `helm upgrade` after installing
+# them.
 snapshots:
   enabled: true
   always: false
   class: stor
-  groups: false       # VolumeGroupSnapshots, where the controller has them switched on
+  groups: false       # VolumeGroupSnapshots; they must also be enabled in the snapshot controller
 
-# Lists of the blocks that changed between two snapshots, for programs that back up claims. Need the resource
-# SnapshotMetadataService in the cluster (kubernetes-csi/external-snapshot-metadata) and a certificate: see docs/kubernetes.md.
+# Changed-block tracking: lists the blocks that differ between two snapshots, for backup applications.
+# Requires the SnapshotMetadataService CRD (kubernetes-csi/external-snapshot-metadata) and a TLS certificate.
+# See docs/admin/kubernetes.md.
 changedBlocks:
   enabled: false
-  # Secret with the keys `tls.crt` and `tls.key`, for the name RELEASE-changed-blocks.NAMESPACE.
+  # Secret with the keys `tls.crt` and `tls.key`, issued for the name RELEASE-changed-blocks.NAMESPACE.
   secret: stor-changed-blocks
-  authority: ""       # the certificate that signed that one, PEM
-  audience: stor      # for whom backup programs have their tokens made
+  authority: ""       # certificate of the CA that signed `tls.crt`, in PEM format
+  audience: stor      # audience of the tokens that backup applications present
 
-# Nodes say in which zone they are, and classes with `together: zone` make a volume in that of its pod. Needs Kubernetes 1.35 and
-# the label topology.kubernetes.io/zone on every node.
+# Report each node's zone, so that a class with `together: zone` creates a volume in the zone of its pod.
+# Requires Kubernetes 1.35 and the label topology.kubernetes.io/zone on every node. See
+# docs/admin/kubernetes.md.
 topology: false
 
 sidecars:
@@ -98,6 +109,7 @@ sidecars:
   snapshotMetadata: registry.k8s.io/sig-storage/csi-snapshot-metadata:v1.1.0
   registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0
 
-# The namespace with the label that lets privileged pods run in it; or make it by hand (docs/kubernetes.md).
+# Create the namespace, with the label that allows privileged pods. To create it manually instead, see
+# docs/install/kubernetes.md.
 namespace:
   create: false

@@ -1,4 +1,4 @@
-# What the claim `notes` holds now, and a larger claim that begins with it.
+# A snapshot of the claim `notes`, and a larger claim that is created from the snapshot.
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshot
 metadata:

@@ -1,5 +1,5 @@
-# A virtual machine of KubeVirt that can move to another node while it runs: its disk is a block device on both for as long as
-# the move takes. CDI fills the claim with an image.
+# A KubeVirt virtual machine that supports live migration. During a migration, its disk is attached to both
+# nodes as a block device. CDI imports a disk image into the claim.
 apiVersion: cdi.kubevirt.io/v1beta1
 kind: DataVolume
 metadata:

@@ -13,7 +13,7 @@ app.kubernetes.io/name: stor
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{- /* The directory of the driver's sockets on a node, and of its satellite's state. */ -}}
+{{- /* Directory on each node that holds the driver's sockets and the satellite's state. */ -}}
 {{- define "stor.place" -}}
 {{ .Values.kubeletDir }}/plugins/{{ .Values.driver }}
 {{- end }}
@@ -25,7 +25,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ join "," $urls }}
 {{- end }}
 
-{{/* Whether the cluster knows snapshots; without, what is made of them would be refused. */}}
+{{/* Whether to render snapshot support. Without the snapshot CRDs, Kubernetes would reject its objects. */}}
 {{- define "stor.snapshots" -}}
 {{- if and .Values.snapshots.enabled (or .Values.snapshots.always (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1")) -}}
 yes

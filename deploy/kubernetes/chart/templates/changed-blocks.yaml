@@ -1,6 +1,6 @@
 {{- with .Values.changedBlocks }}
 {{- if .enabled }}
-{{- if not .authority }}{{ fail "changedBlocks.authority: give the certificate that signed that of the secret, as in --set-file changedBlocks.authority=ca.pem" }}{{ end }}
+{{- if not .authority }}{{ fail "changedBlocks.authority is required: set it to the CA certificate that signed tls.crt in changedBlocks.secret, for example --set-file changedBlocks.authority=ca.pem" }}{{ end }}
 {{- $name := printf "%s-changed-blocks" $.Release.Name -}}
 apiVersion: v1
 kind: Service
@@ -14,7 +14,7 @@ spec:
   ports:
     - {name: grpc, port: 6443, targetPort: changed-blocks}
 ---
-# Where backup programs find it; its name is the driver's.
+# Lets backup applications discover the service. The name must be the driver name.
 apiVersion: cbt.storage.k8s.io/v1beta1
 kind: SnapshotMetadataService
 metadata:

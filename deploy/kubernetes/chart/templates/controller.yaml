@@ -68,7 +68,7 @@ spec:
             - --extra-create-metadata
             - --default-fstype=ext4
             {{- if .Values.topology }}
-            # Only a pod that waits says where.
+            # Pass a zone only for claims that wait for their first pod (WaitForFirstConsumer).
             - --immediate-topology=false
             - --enable-capacity
             - --capacity-ownerref-level=2

@@ -1,5 +1,5 @@
-{{- if not .Values.controllers }}{{ fail "controllers: give the hosts of Stor's controllers, as in --set controllers={10.0.0.11,10.0.0.12,10.0.0.13}" }}{{ end }}
-{{- if not .Values.tenant }}{{ fail "tenant: give the name under which Stor knows this cluster (storctl tenant create)" }}{{ end }}
+{{- if not .Values.controllers }}{{ fail "controllers is required: set it to the hosts of the Stor controllers, for example --set controllers={10.0.0.11,10.0.0.12,10.0.0.13}" }}{{ end }}
+{{- if not .Values.tenant }}{{ fail "tenant is required: set it to the Stor tenant of this Kubernetes cluster (see storctl tenant create)" }}{{ end }}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:

@@ -18,7 +18,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
-      # The drivers of devices speak to programs in the machine's own network; engines outlive the pod among its processes.
+      # The kernel's block device drivers communicate with processes in the host's network namespace. The
+      # host's PID namespace lets engines outlive the pod.
       hostNetwork: true
       hostPID: true
       dnsPolicy: ClusterFirstWithHostNet
@@ -69,7 +70,7 @@ spec:
             - {name: STOR_MAX_VOLUMES, value: {{ .Values.node.maxVolumes | quote }}}
             - {name: STOR_UNMOUNT_SECONDS, value: {{ .Values.node.unmountSeconds | quote }}}
             {{- if .Values.topology }}
-            # Kubernetes gives pods this label of their node from 1.35 on.
+            # Kubernetes 1.35 and later copy this label from the node to the pod.
             - {name: STOR_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
             {{- end }}
           securityContext: {privileged: true}
@@ -79,7 +80,7 @@ spec:
         - name: registrar
           image: {{ .Values.sidecars.registrar }}
           args: [--csi-address=/csi/csi.sock, --kubelet-registration-path={{ $place }}/csi.sock]
-          # Where SELinux is enforced, the driver's socket is closed to others.
+          # With SELinux enforcing, an unprivileged container cannot open the driver's socket.
           securityContext: {privileged: true}
           volumeMounts:
             - {name: csi, mountPath: /csi}
@@ -90,7 +91,7 @@ spec:
         - {name: registry, hostPath: {path: {{ .Values.kubeletDir }}/plugins_registry, type: DirectoryOrCreate}}
         - {name: dev, hostPath: {path: /dev}}
         - {name: groups, hostPath: {path: /sys/fs/cgroup}}
-        # Of engines, which outlive the pod, where the kubelet's directory is too deep for them.
+        # Holds the sockets of engines, which outlive the pod, if a path in the kubelet directory is too long.
         - {name: sockets, hostPath: {path: /run/stor, type: DirectoryOrCreate}}
         - {name: modules, hostPath: {path: /lib/modules}}
         - name: secret

@@ -6,7 +6,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "stor.labels" . | nindent 4 }}
 ---
-# What Kubernetes' own sidecars need; Stor's programs ask Kubernetes nothing.
+# Permissions for the Kubernetes CSI sidecars. Stor's own processes do not call the Kubernetes API.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -41,7 +41,7 @@ rules:
   - apiGroups: [snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
     resources: [volumesnapshotclasses, volumegroupsnapshotclasses]
     verbs: [get, list, watch]
-  # A snapshot that a claim is being made of is kept from being deleted.
+  # Protects a snapshot from deletion while a claim is being created from it.
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshots]
     verbs: [get, list, watch, update]
@@ -53,7 +53,7 @@ rules:
     verbs: [update, patch]
   {{- end }}
   {{- if .Values.changedBlocks.enabled }}
-  # Who asks for changed blocks, and whether he may see the snapshot.
+  # Authenticates clients that request changed blocks, and checks that they may read the snapshot.
   - apiGroups: [cbt.storage.k8s.io]
     resources: [snapshotmetadataservices]
     verbs: [get, list, watch]
@@ -79,7 +79,7 @@ subjects:
     name: {{ $name }}
     namespace: {{ .Release.Namespace }}
 ---
-# One of several replicas works: they agree by a lease.
+# Leader election: the controller pods use a lease to choose the active one.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -91,7 +91,7 @@ rules:
     resources: [leases]
     verbs: [get, list, watch, create, update, patch, delete]
   {{- if .Values.topology }}
-  # How much room there is, by zone; it goes with the Deployment that says so.
+  # Publishes the available capacity of each zone. These objects are deleted with the Deployment.
   - apiGroups: [storage.k8s.io]
     resources: [csistoragecapacities]
     verbs: [get, list, watch, create, update, patch, delete]
