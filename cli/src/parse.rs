@@ -5,25 +5,27 @@ use std::time::Duration;
 
 use stor_api::name::{self, Kind};
 use stor_api::size;
+use stor_input::{InvalidValue, duration, property};
 
 use crate::error::{Exit, Failure};
 
-/// `30s`, `5m`, `1h`, `500ms`; a bare number is seconds.
+/// The longest that a command may wait.
+const MAX_TIMEOUT: Duration = Duration::from_hours(7 * 24);
+
+/// A timeout such as `30s` or `1m30s`. A bare number is seconds, and 0 is [`MAX_TIMEOUT`].
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let form = || format!("{text:?} is not a time; write 500ms, 30s, 5m or 1h");
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
-    let number: u64 = number.parse().map_err(|_| form())?;
-    let millis = match unit {
-        "ms" => 1,
-        "" | "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return Err(form()),
-    };
-    match number.checked_mul(millis) {
-        Some(total) if (1..=7 * 24 * 3_600_000).contains(&total) => Ok(Duration::from_millis(total)),
-        _ => Err(format!("{text:?} is not between 1ms and a week (168h)")),
+    match duration::parse(text, duration::SECOND).map_err(|error| error.to_string())? {
+        Duration::ZERO => Ok(MAX_TIMEOUT),
+        timeout if timeout <= MAX_TIMEOUT => Ok(timeout),
+        _ => Err(format!("{text:?} is longer than the maximum of 7 days")),
+    }
+}
+
+/// The lifetime of a token in days: `90` or `2w`.
+pub(crate) fn token_days(text: &str) -> Result<u32, String> {
+    match duration::days(text).map_err(|error| error.to_string())? {
+        days @ 1..=3650 => Ok(days),
+        _ => Err(format!("{text:?} is not between 1 and 3650 days")),
     }
 }
 
@@ -45,39 +47,24 @@ pub(crate) fn volume_size(text: &str) -> Result<VolumeSize, String> {
     })
 }
 
-/// Bytes a second.
-pub(crate) fn rate(text: &str) -> Result<u64, String> {
-    size::parse(text).map_err(|e| e.to_string())
+/// The properties in one argument: `zone=a` or `zone=a,rack=r1`.
+#[derive(Clone, Debug)]
+pub(crate) struct PropertyList(Vec<(String, String)>);
+
+/// Parses a [`PropertyList`].
+pub(crate) fn property(text: &str) -> Result<PropertyList, InvalidValue> {
+    property::parse_list(text).map(PropertyList)
 }
 
-/// `key=value`; an empty value is allowed.
-pub(crate) fn property(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text
-        .split_once('=')
-        .ok_or_else(|| format!("{text:?} is not KEY=VALUE"))?;
-    let pair = (key.to_owned(), value.to_owned());
-    name::check_properties(&[pair.clone()].into_iter().collect()).map_err(|e| e.to_string())?;
-    Ok(pair)
+/// The properties of all arguments, by key.
+pub(crate) fn properties(lists: Vec<PropertyList>) -> Result<BTreeMap<String, String>, Failure> {
+    property::to_map(lists.into_iter().flat_map(|list| list.0))
+        .map_err(|error| Failure::new(Exit::Usage, format!("the property {error}")))
 }
 
-/// Properties by key; one that is given twice is a mistake, not an order.
-pub(crate) fn properties(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, String>, Failure> {
-    let mut properties = BTreeMap::new();
-    for (key, value) in pairs {
-        if let Some(other) = properties.insert(key.clone(), value) {
-            return Err(
-                Failure::new(Exit::Usage, format!("--property {key} is given more than once"))
-                    .why(format!("once it is {key}={other}"))
-                    .help("give each key one value"),
-            );
-        }
-    }
-    Ok(properties)
-}
-
-/// A tag.
+/// A tag, trimmed.
 pub(crate) fn tag(text: &str) -> Result<String, String> {
-    let tag = text.to_owned();
+    let tag = text.trim().to_owned();
     name::check_tags(std::slice::from_ref(&tag)).map_err(|e| e.to_string())?;
     Ok(tag)
 }
@@ -100,6 +87,7 @@ pub(crate) fn existing(text: &str) -> Result<String, String> {
 
 /// The key of a node property.
 pub(crate) fn property_key(text: &str) -> Result<String, String> {
+    let text = text.trim();
     name::check_property_key(text).map_err(|e| e.to_string())?;
     Ok(text.to_owned())
 }
@@ -134,16 +122,12 @@ mod tests {
 
     #[test]
     fn a_property_is_given_once() {
-        let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
-        assert_eq!(
-            properties(vec![pair("zone", "a"), pair("rack", "a")])
-                .unwrap()
-                .len(),
-            2
-        );
-        let twice = properties(vec![pair("zone", "a"), pair("rack", "1"), pair("zone", "a")]).unwrap_err();
+        let parsed =
+            |arguments: [&str; 2]| properties(arguments.map(|text| property(text).unwrap()).to_vec());
+        assert_eq!(parsed(["zone=a,row=2", "rack=a"]).unwrap().len(), 3);
+        let twice = parsed(["zone=a,rack=1", "zone=a"]).unwrap_err();
         assert_eq!(twice.exit, Exit::Usage);
-        assert_eq!(twice.what, "--property zone is given more than once");
+        assert!(twice.what.contains("\"zone\" is given more than once"));
     }
 
     #[test]
@@ -162,16 +146,9 @@ mod tests {
         assert_eq!(duration("30"), Ok(Duration::from_secs(30)));
         assert_eq!(duration("5m"), Ok(Duration::from_mins(5)));
         assert_eq!(duration("1h"), Ok(Duration::from_hours(1)));
-        for bad in ["", "s", "-1s", "1d", "0s", "99999999h", "1.5s"] {
+        assert_eq!(duration("0"), Ok(MAX_TIMEOUT));
+        for bad in ["", "s", "-1s", "8d", "99999999h"] {
             assert!(duration(bad).is_err(), "{bad}");
         }
-    }
-
-    #[test]
-    fn properties_have_a_form() {
-        assert_eq!(property("zone=a=b"), Ok(("zone".into(), "a=b".into())));
-        assert_eq!(property("zone="), Ok(("zone".into(), String::new())));
-        assert!(property("zone").is_err());
-        assert!(property("=a").is_err());
     }
 }

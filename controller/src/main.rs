@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
-use stor_api::name;
+use stor_api::{name, size};
 use stor_cluster::policy::{Policy, Timeouts};
+use stor_config::Arguments;
 use stor_controller::restore;
 use stor_controller::server::{self, Running};
 use stor_controller::settings::{Addresses, Before, Settings, Wanted};
+use stor_input::{InvalidValue, address, duration};
 use stor_pki::JoinToken;
 use stor_raft::Timing;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -64,7 +66,7 @@ enum Commands {
         #[command(flatten)]
         who: Who,
         /// Peer address of a controller of the cluster, https://HOST:PORT
-        #[arg(long, required = true)]
+        #[arg(long, required = true, value_delimiter = ',', value_parser = address::peer)]
         seed: Vec<String>,
         /// File that holds the token made by `storctl controller token NAME`; or give it in STOR_JOIN_TOKEN
         #[arg(long, env = "STOR_CONTROLLER_JOIN_TOKEN_FILE", value_name = "FILE")]
@@ -93,10 +95,10 @@ enum Commands {
 #[derive(Debug, Args)]
 struct Network {
     /// Listen for controllers and satellites here instead
-    #[arg(long, env = "STOR_PEER_LISTEN")]
+    #[arg(long, env = "STOR_PEER_LISTEN", value_parser = peer_listen)]
     peer_listen: Option<SocketAddr>,
     /// Listen for the API here instead
-    #[arg(long, env = "STOR_API_LISTEN")]
+    #[arg(long, env = "STOR_API_LISTEN", value_parser = api_listen)]
     api_listen: Option<SocketAddr>,
     /// HOST:PORT under which others reach the first from now on, if that is not where it listens
     #[arg(long, env = "STOR_PEER_ADDRESS")]
@@ -105,7 +107,7 @@ struct Network {
     #[arg(long, env = "STOR_API_ADDRESS")]
     api_address: Option<String>,
     /// New peer address of another controller, https://HOST:PORT, when all have moved at once; repeatable
-    #[arg(long)]
+    #[arg(long, value_delimiter = ',', value_parser = address::peer)]
     seed: Vec<String>,
 }
 
@@ -136,20 +138,20 @@ struct Tending {
         long,
         env = "STOR_REPLACE_AFTER",
         value_name = "MINUTES",
-        default_value_t = 60
+        default_value_t = 60,
+        value_parser = duration::minutes
     )]
     replace_after: u64,
     /// Not while more than this share of the storage nodes is away, in percent
     #[arg(long, env = "STOR_REPLACE_SHARE", value_name = "PERCENT", default_value_t = 34,
-        value_parser = clap::value_parser!(u8).range(1..=100))]
+        value_parser = stor_input::percent)]
     replace_share: u8,
     /// Days after which the copies of a volume are compared again, where its class does not say; 0: never
-    #[arg(long, env = "STOR_SCRUB_DAYS", value_name = "DAYS", default_value_t = 30)]
+    #[arg(long, env = "STOR_SCRUB_DAYS", value_name = "DAYS", default_value_t = 30, value_parser = duration::days::<u16>)]
     scrub_days: u16,
     /// MiB a second that a scrub reads of each replica; a quarter of that while clients wait for something
-    #[arg(long, env = "STOR_SCRUB_RATE", value_name = "MIB", default_value_t = 32,
-        value_parser = clap::value_parser!(u32).range(1..=65_536))]
-    scrub_rate: u32,
+    #[arg(long, env = "STOR_SCRUB_RATE", value_name = "MIB", default_value = "32", value_parser = scrub_rate)]
+    scrub_rate: u64,
     /// Do not encrypt what engines and replicas send each other: for a storage network that nobody else can reach. Who is
     /// at the other end is checked all the same
     #[arg(long, env = "STOR_PLAIN_DATA", value_parser = clap::builder::FalseyValueParser::new())]
@@ -183,7 +185,7 @@ impl Tending {
                 .then(|| Duration::from_secs(self.replace_after.saturating_mul(60))),
             replace_share: self.replace_share,
             scrub_days: self.scrub_days,
-            scrub_rate: u64::from(self.scrub_rate) << 20,
+            scrub_rate: self.scrub_rate,
             plain_data: self.plain_data,
             timeouts,
         }
@@ -196,10 +198,10 @@ struct Who {
     #[arg(long, env = "STOR_CONTROLLER_NAME")]
     name: String,
     /// Where to listen for controllers and satellites
-    #[arg(long, env = "STOR_PEER_LISTEN", default_value = "127.0.0.1:3369")]
+    #[arg(long, env = "STOR_PEER_LISTEN", default_value = "127.0.0.1:3369", value_parser = peer_listen)]
     peer_listen: SocketAddr,
     /// Where to listen for the API
-    #[arg(long, env = "STOR_API_LISTEN", default_value = "127.0.0.1:3370")]
+    #[arg(long, env = "STOR_API_LISTEN", default_value = "127.0.0.1:3370", value_parser = api_listen)]
     api_listen: SocketAddr,
     /// HOST:PORT under which others reach the first [default: where it listens]
     #[arg(long, env = "STOR_PEER_ADDRESS")]
@@ -222,17 +224,42 @@ impl Who {
     }
 }
 
-fn main() -> ExitCode {
-    let given = match stor_config::with_file(&Cli::command(), std::env::args_os().collect()) {
-        Ok(given) => given,
-        Err(error) => return last_word(&error.to_string()),
+fn peer_listen(text: &str) -> Result<SocketAddr, InvalidValue> {
+    address::listen(text, address::PEER_PORT)
+}
+
+fn api_listen(text: &str) -> Result<SocketAddr, InvalidValue> {
+    address::listen(text, address::API_PORT)
+}
+
+/// Bytes per second. A number without a unit is in MiB.
+fn scrub_rate(text: &str) -> Result<u64, String> {
+    let rate = match text.trim().parse::<f64>() {
+        Ok(_) => size::parse(&format!("{text}Mi")),
+        Err(_) => size::parse_rate(text),
     };
-    let cli = Cli::parse_from(given);
+    let rate = rate.map_err(|error| error.to_string())?;
+    if !(1_000_000..=64 << 30).contains(&rate) {
+        return Err(format!("{text:?} is not between 1 MB/s and 64 GiB/s"));
+    }
+    Ok(rate)
+}
+
+fn main() -> ExitCode {
+    let arguments = match Arguments::load(&Cli::command(), std::env::args_os().collect()) {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            last_word(&error.to_string());
+            return error.exit_code();
+        }
+    };
+    let cli = Cli::parse_from(&arguments.words);
     if cli.check_config {
-        return match cli.command.check() {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => last_word(&error.to_string()),
-        };
+        if let Err(error) = cli.command.check() {
+            return last_word(&arguments.locate(&error.to_string()));
+        }
+        arguments.report_valid();
+        return ExitCode::SUCCESS;
     }
     // openraft warns several times a second of a member that is down; the status and the events tell it once. One that joins and
     // ends has errors of its end, which are none. rustls warns of each message it did not expect, and anybody who reaches a port
@@ -259,7 +286,7 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         // Its causes are in its text.
-        Err(error) => last_word(&error.to_string()),
+        Err(error) => last_word(&arguments.locate(&error.to_string())),
     }
 }
 

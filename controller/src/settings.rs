@@ -9,9 +9,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use stor_api::name::address::{AddressError, check_host, check_host_and_port};
 use stor_cluster::credentials::Subject;
 use stor_cluster::policy::Policy;
+use stor_input::InvalidValue;
 use stor_raft::PeerInfo;
 use thiserror::Error;
 use uuid::Uuid;
@@ -158,21 +158,26 @@ pub enum SettingsError {
         source: io::Error,
     },
     /// Others can't connect to "any address".
-    #[error("{listen} is no address others can connect to; say with {flag} how they reach this machine")]
+    #[error("other machines cannot connect to {listen_flag} {listen}; set {flag} to this machine's address")]
     NoAddress {
+        /// The flag that set `listen`.
+        listen_flag: &'static str,
         /// Where it listens.
         listen: SocketAddr,
         /// Flag to give.
         flag: &'static str,
     },
     /// An address that others can't connect to.
-    #[error("{flag}: {source}; give HOST:PORT")]
+    #[error("{flag}: {source}")]
     Address {
         /// The flag that gave it.
         flag: &'static str,
         /// What is wrong.
-        source: AddressError,
+        source: InvalidValue,
     },
+    /// Both listeners would bind the same port.
+    #[error("--peer-listen and --api-listen both use port {0}; give each its own (defaults: 3369 and 3370)")]
+    SamePort(u16),
 }
 
 /// What `init` and `join` are told.
@@ -193,8 +198,15 @@ pub struct Wanted {
 impl Wanted {
     /// Under which others reach the controller, for each other and for the API.
     pub fn addresses(&self) -> Result<(String, String), SettingsError> {
-        let peer = advertised(self.peer_address.as_deref(), self.peer_listen, "--peer-address")?;
-        let api = advertised(self.api_address.as_deref(), self.api_listen, "--api-address")?;
+        check_listeners(self.peer_listen, self.api_listen)?;
+        let peer = match &self.peer_address {
+            Some(given) => peer_address(given, self.peer_listen.port())?,
+            None => reachable(self.peer_listen, "--peer-listen", "--peer-address")?,
+        };
+        let api = match &self.api_address {
+            Some(given) => api_address(given)?,
+            None => reachable(self.api_listen, "--api-listen", "--api-address")?,
+        };
         Ok((peer, api))
     }
 }
@@ -422,21 +434,43 @@ fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Setti
     move |source| SettingsError::Io { doing, path, source }
 }
 
-/// Checks an address that a flag gives. Without a port, it is 443.
-fn address(given: &str, flag: &'static str) -> Result<String, SettingsError> {
-    let address = stor_pki::bare(given);
-    check_host(address)
-        .or_else(|_| check_host_and_port(address))
-        .map_err(|source| SettingsError::Address { flag, source })?;
+/// The advertised peer address. Without a port of its own, it has the port of the listener.
+fn peer_address(given: &str, listen_port: u16) -> Result<String, SettingsError> {
+    let flag = "--peer-address";
+    stor_input::address::remote(stor_pki::bare(given), listen_port)
+        .map_err(|source| SettingsError::Address { flag, source })
+}
+
+/// The advertised API address. Without a port it stays as it is, because it may be a proxy on port 443.
+fn api_address(given: &str) -> Result<String, SettingsError> {
+    let (address, flag) = (stor_pki::bare(given), "--api-address");
+    stor_input::address::host_and_port(address).map_err(|source| SettingsError::Address { flag, source })?;
     Ok(address.to_owned())
 }
 
-fn advertised(given: Option<&str>, listen: SocketAddr, flag: &'static str) -> Result<String, SettingsError> {
-    match given {
-        Some(given) => address(given, flag),
-        None if listen.ip().is_unspecified() => Err(SettingsError::NoAddress { listen, flag }),
-        None => Ok(listen.to_string()),
+/// The listening address as the advertised one, unless it is a wildcard.
+fn reachable(
+    listen: SocketAddr,
+    listen_flag: &'static str,
+    flag: &'static str,
+) -> Result<String, SettingsError> {
+    if listen.ip().is_unspecified() {
+        return Err(SettingsError::NoAddress {
+            listen_flag,
+            listen,
+            flag,
+        });
     }
+    Ok(listen.to_string())
+}
+
+fn check_listeners(peer: SocketAddr, api: SocketAddr) -> Result<(), SettingsError> {
+    let wildcard =
+        peer.is_ipv4() == api.is_ipv4() && (peer.ip().is_unspecified() || api.ip().is_unspecified());
+    if peer.port() == api.port() && peer.port() != 0 && (wildcard || peer.ip() == api.ip()) {
+        return Err(SettingsError::SamePort(peer.port()));
+    }
+    Ok(())
 }
 
 /// 48 random bits: JSON readers keep them exact, and they do not meet twice in one cluster.

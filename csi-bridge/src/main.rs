@@ -23,9 +23,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use stor_api::client::{Client, Options};
+use stor_api::client::{Client, Options, SetupError};
 use stor_api::name;
+use stor_config::Arguments;
 use stor_host::logging;
+use stor_input::duration;
 
 /// Enough for calls that mostly wait.
 const WORKERS: usize = 2;
@@ -76,6 +78,7 @@ struct ControllerArgs {
         env = "STOR_URL",
         value_name = "URL",
         value_delimiter = ',',
+        value_parser = url,
         required = true
     )]
     urls: Vec<String>,
@@ -89,7 +92,7 @@ struct ControllerArgs {
     #[arg(long, env = "STOR_TENANT", value_name = "NAME", value_parser = tenant)]
     tenant: String,
     /// Seconds in which a node has to let go of a volume that Kubernetes says nobody uses there; then it is cut off from it.
-    #[arg(long, env = "STOR_CUT_OFF_SECONDS", value_name = "N", default_value_t = 60)]
+    #[arg(long, env = "STOR_CUT_OFF_SECONDS", value_name = "N", default_value_t = 60, value_parser = duration::seconds)]
     cut_off_seconds: u64,
     /// Nodes say in which zone they are: what a class keeps together in one is made in that of its pod.
     #[arg(long, env = "STOR_TOPOLOGY")]
@@ -115,7 +118,7 @@ struct NodeArgs {
     #[arg(long, env = "STOR_MAX_VOLUMES", value_name = "N", default_value_t = 0)]
     max_volumes: u32,
     /// Seconds for which a pod's end waits for a volume that does not answer; then what the pod had not synced is lost.
-    #[arg(long, env = "STOR_UNMOUNT_SECONDS", value_name = "N", default_value_t = 300)]
+    #[arg(long, env = "STOR_UNMOUNT_SECONDS", value_name = "N", default_value_t = 300, value_parser = duration::seconds)]
     unmount_seconds: u64,
     /// Zone that the node is in, if Kubernetes is to know it from the driver.
     #[arg(long, env = "STOR_ZONE", value_name = "NAME", default_value = "")]
@@ -134,24 +137,40 @@ fn endpoint(text: &str) -> Result<PathBuf, String> {
     }
 }
 
+/// Validates a URL here, so that an error in a configuration file names its key.
+fn url(text: &str) -> Result<String, SetupError> {
+    Client::new(&Options {
+        urls: vec![text.to_owned()],
+        token_file: None,
+        ca_file: None,
+        timeout: REQUEST,
+    })?;
+    Ok(text.to_owned())
+}
+
 fn tenant(text: &str) -> Result<String, name::NameError> {
     name::check(name::Kind::Tenant, text)?;
     Ok(text.to_owned())
 }
 
 fn main() -> ExitCode {
-    let given = stor_config::with_file(&Cli::command(), std::env::args_os().collect());
-    let done = given.map_err(Into::into).and_then(|given| {
-        let cli = Cli::parse_from(given);
-        if cli.check_config {
-            return check(&cli.command);
+    let arguments = match Arguments::load(&Cli::command(), std::env::args_os().collect()) {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            eprintln!("stor-csi: {error}");
+            return error.exit_code();
         }
+    };
+    let cli = Cli::parse_from(&arguments.words);
+    let done = if cli.check_config {
+        check(&cli.command).map(|()| arguments.report_valid())
+    } else {
         run(cli.command)
-    });
+    };
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("stor-csi: {error:#}");
+            eprintln!("stor-csi: {}", arguments.locate(&format!("{error:#}")));
             ExitCode::FAILURE
         }
     }

@@ -21,6 +21,16 @@ pub(crate) fn sizes_and_names(input: &[u8]) {
         }
         Err(error) => short(&error.to_string(), input),
     }
+    let decoded = stor_input::text::decode(input);
+    assert!(!stor_input::text::printable(&decoded).contains(char::is_control));
+    let errors = [
+        stor_input::duration::seconds(&decoded).err(),
+        stor_input::address::peer(&decoded).err(),
+        stor_input::property::parse_list(&decoded).err(),
+    ];
+    for error in errors.into_iter().flatten() {
+        short(&error.to_string(), input);
+    }
     for kind in [Kind::Node, Kind::Pool, Kind::Class, Kind::Volume] {
         match name::check(kind, &text) {
             Ok(()) => assert!(text.is_ascii() && !text.is_empty(), "{text:?} is a name"),

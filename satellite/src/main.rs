@@ -7,7 +7,9 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use stor_config::Arguments;
 use stor_host::logging;
+use stor_input::address::{self, API_PORT, DATA_PORT, PEER_PORT};
 use stor_replication::ids::VolumeId;
 use stor_satellite::agent::{self, Ending, Options};
 use stor_satellite::attach::transports;
@@ -81,16 +83,17 @@ struct Run {
     #[arg(long, env = "STOR_NODE_JOIN_TOKEN_FILE", value_name = "FILE")]
     join_token_file: Option<PathBuf>,
     /// Serve replicas on this address (a storage node); leave out on a diskless node.
-    #[arg(long, env = "STOR_DATA_LISTEN", value_name = "IP:PORT")]
+    #[arg(long, env = "STOR_DATA_LISTEN", value_name = "IP:PORT", value_parser = |text: &str| address::listen(text, DATA_PORT))]
     data_listen: Option<SocketAddr>,
     /// Address by which other nodes reach --data-listen; needed when that is 0.0.0.0.
     #[arg(
         long,
         env = "STOR_DATA_ADDRESS",
         value_name = "HOST:PORT",
-        requires = "data_listen"
+        requires = "data_listen",
+        value_parser = |text: &str| address::host_and_port(text).map(|(host, port)| (host.to_owned(), port))
     )]
-    data_address: Option<String>,
+    data_address: Option<(String, Option<u16>)>,
     /// Directory for the names of devices.
     #[arg(
         long,
@@ -101,7 +104,7 @@ struct Run {
     device_dir: PathBuf,
     /// Use only these transports: ublk, nbd, fuse, socket.
     #[arg(long, env = "STOR_TRANSPORTS", value_name = "LIST", value_parser = transport_list)]
-    transports: Option<TransportList>,
+    transports: Option<Vec<TransportList>>,
     /// Run in this control group, with the engines of attached volumes: in a container that shares the machine's processes, they
     /// outlive it. Made where it is not there, as in /sys/fs/cgroup/stor.
     #[arg(long, value_name = "DIR", env = "STOR_CONTROL_GROUP")]
@@ -109,6 +112,33 @@ struct Run {
     /// List loop devices as disks too, so that pools can be made of them. For tests.
     #[arg(long, env = "STOR_LOOP_DISKS", value_parser = clap::builder::FalseyValueParser::new())]
     loop_disks: bool,
+}
+
+impl Run {
+    /// The advertised address. Without a port of its own, it has that of `--data-listen`.
+    fn data_address(&self) -> Option<String> {
+        let ((host, port), listen) = self.data_address.as_ref().zip(self.data_listen)?;
+        Some(address::join(host, port.unwrap_or(listen.port())))
+    }
+
+    /// Only a warning, because a controller can be configured to use any port.
+    fn port_warning(&self) -> Option<String> {
+        let api_port = format!(":{API_PORT}");
+        let url = self.controllers.iter().find(|url| url.ends_with(&api_port))?;
+        Some(format!(
+            "--controller {url} has the default port of the REST API; satellites connect to the peer port, \
+             {PEER_PORT} by default"
+        ))
+    }
+
+    fn check(&self, arguments: &Arguments) -> anyhow::Result<()> {
+        agent::check_address(self.data_listen, self.data_address().as_deref())?;
+        if let Some(warning) = self.port_warning() {
+            eprintln!("stor-satellite: warning: {}", arguments.locate(&warning));
+        }
+        arguments.report_valid();
+        Ok(())
+    }
 }
 
 /// A list as one value: a bare `Vec` would make clap take several arguments.
@@ -127,12 +157,10 @@ fn transport_list(text: &str) -> Result<TransportList, String> {
 }
 
 fn controller(text: &str) -> Result<String, String> {
-    if text.starts_with("http://") {
-        return Err(
-            "controllers speak TLS: an address begins with https://, as in https://10.0.0.1:3369".to_owned(),
-        );
-    }
-    let address = format!("https://{}", stor_pki::bare(text));
+    let address = format!(
+        "https://{}",
+        address::peer(text).map_err(|error| error.to_string())?
+    );
     match agent::session::endpoint(&address) {
         Ok(_) => Ok(address),
         Err(error) => Err(error.to_string()),
@@ -143,23 +171,21 @@ fn main() -> ExitCode {
     let given: Vec<_> = std::env::args_os().collect();
     // An engine has no settings, and has to start whatever somebody is writing into the file just now.
     let is_engine = given.get(1).is_some_and(|word| word == "engine");
-    let given = if is_engine {
-        Ok(given)
+    let arguments = if is_engine {
+        Ok(Arguments::without_file(given))
     } else {
-        stor_config::with_file(&Cli::command(), given)
+        Arguments::load(&Cli::command(), given)
     };
-    let given = match given {
-        Ok(given) => given,
+    let arguments = match arguments {
+        Ok(arguments) => arguments,
         Err(error) => {
-            say(&error.into());
-            return ExitCode::FAILURE;
+            eprintln!("stor-satellite: {error}");
+            return error.exit_code();
         }
     };
-    let cli = Cli::parse_from(given);
+    let cli = Cli::parse_from(&arguments.words);
     let done = match cli.command {
-        Command::Run(run) if cli.check_config => {
-            agent::check_address(run.data_listen, run.data_address.as_deref()).map_err(Into::into)
-        }
+        Command::Run(run) if cli.check_config => run.check(&arguments),
         Command::Engine(_) if cli.check_config => Ok(()),
         Command::Run(run) => run_agent(run),
         Command::Engine(engine) => run_engine(&engine),
@@ -167,14 +193,14 @@ fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&error);
+            eprintln!("stor-satellite: {}", arguments.locate(&one_line(&error)));
             ExitCode::FAILURE
         }
     }
 }
 
 /// An error on one line: each cause that is not already in the text before it.
-fn say(error: &anyhow::Error) {
+fn one_line(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
         if text.is_empty() {
@@ -183,7 +209,7 @@ fn say(error: &anyhow::Error) {
             text = format!("{text}: {cause}");
         }
     }
-    eprintln!("stor-satellite: {text}");
+    text
 }
 
 /// No runtime here: see [`stor_satellite::engine`].
@@ -224,15 +250,21 @@ fn run_agent(run: Run) -> anyhow::Result<()> {
             )
         })?;
     }
+    if let Some(warning) = run.port_warning() {
+        tracing::warn!("{warning}");
+    }
+    let data_address = run.data_address();
     let options = Options {
         node: run.node,
         state_dir: run.state_dir,
         controllers: run.controllers,
         join_token_file: run.join_token_file,
         data_listen: run.data_listen,
-        data_address: run.data_address,
+        data_address,
         device_dir: run.device_dir,
-        transports: run.transports.map(|list| list.0),
+        transports: run
+            .transports
+            .map(|lists| lists.into_iter().flat_map(|list| list.0).collect()),
         looks: Looks {
             loops: run.loop_disks,
         },

@@ -26,7 +26,7 @@ pub(crate) enum ClassVerb {
         #[arg(long, add = completion::pools(), value_parser = parse::existing)]
         pool: Option<String>,
         /// Tag the pool must have; repeatable
-        #[arg(long, value_parser = parse::tag)]
+        #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
         tag: Vec<String>,
         /// How devices are reached: fuse or socket [default: the best the node has]
         #[arg(long, value_parser = ["ublk", "nbd", "fuse", "socket"])]
@@ -38,7 +38,7 @@ pub(crate) enum ClassVerb {
         #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
         together: Option<String>,
         /// Days between scrubs of its volumes; 0: none but those asked for [default: as the cluster does]
-        #[arg(long, value_name = "DAYS")]
+        #[arg(long, value_name = "DAYS", value_parser = stor_input::duration::days::<u16>)]
         scrub_days: Option<u16>,
     },
     /// All classes

@@ -81,7 +81,7 @@ pub(crate) enum TenantVerb {
         #[arg(long, value_name = "TOKEN", value_parser = parse::token_name)]
         called: Option<String>,
         /// Days until it ends to be good [default: until it is deleted]
-        #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..=3650))]
+        #[arg(long, value_name = "DAYS", value_parser = parse::token_days)]
         days: Option<u32>,
         /// Write it into this file, readable by its owner only, instead of printing it
         #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]

@@ -217,7 +217,7 @@ fn authority(path: &Path) -> Result<Option<Authority>, IdentityError> {
         return Ok(None);
     };
     let authority =
-        Authority::from_pem(&String::from_utf8_lossy(&pem)).map_err(|source| IdentityError::Authority {
+        Authority::from_pem(&stor_input::text::decode(&pem)).map_err(|source| IdentityError::Authority {
             path: path.to_owned(),
             source,
         })?;

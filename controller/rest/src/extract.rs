@@ -5,6 +5,7 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri, header};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 use stor_api::problem::Problem;
 use stor_cluster::operations::Options;
 use utoipa::IntoParams;
@@ -35,6 +36,42 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
 
 /// An object out of JSON; what is wrong in it is named by its field.
 pub(super) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
+    // The lossy fallback to Latin-1 is for comments in files; a body must be Unicode.
+    let decoded = matches!(bytes, [0xef | 0xfe | 0xff, ..]).then(|| stor_input::text::decode(bytes));
+    let bytes = decoded.as_ref().map_or(bytes, |text| text.as_bytes());
+    read_exact(bytes).or_else(|failure| match normalize(bytes) {
+        Some(normalized) => read_exact(normalized.to_string().as_bytes()),
+        None => Err(failure),
+    })
+}
+
+/// Rewrites two habits of generated clients: `null` for a field that is absent, and `16.0` for a whole number.
+/// Returns `None` if the body has neither.
+fn normalize(bytes: &[u8]) -> Option<Value> {
+    fn whole_numbers(value: &mut Value) {
+        match value {
+            // A float holds every whole number up to 2^53 exactly.
+            Value::Number(number) if number.is_f64() => {
+                let whole = number
+                    .as_f64()
+                    .and_then(|float| float.to_string().parse::<u64>().ok());
+                if let Some(whole) = whole.filter(|whole| *whole <= 1 << 53) {
+                    *number = whole.into();
+                }
+            }
+            Value::Array(items) => items.iter_mut().for_each(whole_numbers),
+            Value::Object(fields) => fields.values_mut().for_each(whole_numbers),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+        }
+    }
+    let original: Value = serde_json::from_slice(bytes).ok()?;
+    let mut value = original.clone();
+    value.as_object_mut()?.retain(|_, field| !field.is_null());
+    whole_numbers(&mut value);
+    (value != original).then_some(value)
+}
+
+fn read_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     // serde takes an array for an object whose fields have no names.
     if bytes.trim_ascii_start().starts_with(b"[") {
         return Err(Failure::invalid(
@@ -194,5 +231,36 @@ pub(super) fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D
         "" | "1" | "true" => Ok(true),
         "0" | "false" => Ok(false),
         _ => Err(serde::de::Error::custom("expected true or false")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stor_api::objects::VolumeSpec;
+
+    use super::*;
+
+    #[test]
+    fn other_spellings_of_a_body_give_the_same_object() {
+        let plain = r#"{"name":"v1","size_bytes":16777216}"#;
+        let expected: VolumeSpec = body(plain.as_bytes()).unwrap();
+        let marked = format!("\u{feff}{plain}");
+        for bytes in [
+            marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            marked.into_bytes(),
+            br#"{"name":"v1","size_bytes":16777216.0}"#.to_vec(),
+            br#"{"name":"v1","size_bytes":1.6777216e7,"tags":null}"#.to_vec(),
+        ] {
+            assert_eq!(body::<VolumeSpec>(&bytes).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn an_inexact_number_is_rejected_by_field() {
+        for size in ["16777216.5", "1e19", "-1.0"] {
+            let json = format!(r#"{{"name":"v1","tags":null,"size_bytes":{size}}}"#);
+            let problem = body::<VolumeSpec>(json.as_bytes()).unwrap_err();
+            assert!(problem.title.contains("size_bytes"), "{problem:?}");
+        }
     }
 }

@@ -2,7 +2,9 @@
 
 use std::net::SocketAddr;
 
-use super::{Settings, SettingsError, address};
+use stor_input::address::PEER_PORT;
+
+use super::{Settings, SettingsError, api_address, check_listeners, peer_address};
 
 /// Addresses for one start of a controller. An absent one is that of `init` or `join`.
 #[derive(Clone, Debug, Default)]
@@ -22,12 +24,13 @@ pub struct Addresses {
 impl Addresses {
     /// Refuses addresses that no other machine can dial.
     pub fn check(&self) -> Result<(), SettingsError> {
-        let seeds = self.seeds.iter().map(|seed| (seed, "--seed"));
-        let peer = self.peer_address.iter().map(|one| (one, "--peer-address"));
-        let api = self.api_address.iter().map(|one| (one, "--api-address"));
-        for (given, flag) in peer.chain(api).chain(seeds) {
-            address(given, flag)?;
+        if let Some((peer, api)) = self.peer_listen.zip(self.api_listen) {
+            check_listeners(peer, api)?;
         }
+        if let Some(given) = &self.peer_address {
+            peer_address(given, PEER_PORT)?;
+        }
+        self.api_address.as_deref().map(api_address).transpose()?;
         Ok(())
     }
 }
@@ -38,13 +41,12 @@ impl Settings {
         follow(&mut self.peer_listen, &mut self.peer_address, given.peer_listen);
         follow(&mut self.api_listen, &mut self.api_address, given.api_listen);
         if let Some(given) = &given.peer_address {
-            self.peer_address = address(given, "--peer-address")?;
+            self.peer_address = peer_address(given, self.peer_listen.port())?;
         }
         if let Some(given) = &given.api_address {
-            self.api_address = address(given, "--api-address")?;
+            self.api_address = api_address(given)?;
         }
-        let seeds = given.seeds.iter().map(|seed| address(seed, "--seed"));
-        self.seeds = seeds.collect::<Result<_, _>>()?;
+        self.seeds.clone_from(&given.seeds);
         Ok(self)
     }
 }

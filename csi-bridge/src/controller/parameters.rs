@@ -110,6 +110,7 @@ impl Parameters {
 fn count(name: &str, value: &str) -> Result<u8, Status> {
     let wrong = || Status::invalid_argument(format!("{name} is {value:?}; expected a number from 1 to 8"));
     value
+        .trim()
         .parse()
         .ok()
         .filter(|count| (1..=8).contains(count))
@@ -141,13 +142,14 @@ impl Attributes {
                 "class" => read.class = Some(value.clone()),
                 "iops" => {
                     let most: u64 = value
+                        .trim()
                         .parse()
                         .map_err(|_| wrong("a number of requests a second, 0 for no limit"))?;
                     read.limits.iops = (most > 0).then_some(most);
                 }
                 "bytesPerSecond" => {
-                    let most = size::parse(value)
-                        .map_err(|_| wrong("bytes a second, as in 100Mi, 0 for no limit"))?;
+                    let most = size::parse_rate(value)
+                        .map_err(|error| Status::invalid_argument(format!("{name}: {error}")))?;
                     read.limits.bytes_per_second = (most > 0).then_some(most);
                 }
                 _ => {

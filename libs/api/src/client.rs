@@ -119,8 +119,8 @@ impl Client {
             endpoints: Vec::new(),
             timeout: options.timeout,
         };
-        for given in &options.urls {
-            let (url, endpoint) = access.to(given)?;
+        for given in options.urls.iter().flat_map(|url| endpoint::candidates(url)) {
+            let (url, endpoint) = access.to(&given)?;
             client.urls.push(url);
             client.endpoints.push(endpoint);
         }

@@ -1,92 +1,123 @@
-//! Sizes: what people and Kubernetes write (`10Gi`, `500Mi`, `1T`, `1.5Gi`, bare numbers are bytes), how they
-//! are shown, and which ones a volume may have.
+//! Sizes: parsing (`10Gi`, `10 GiB`, `10g`, `1.5T`; a bare number is bytes), formatting, and the limits for
+//! volumes.
 //!
-//! Promises: parsing never rounds. What is not a whole number of bytes is refused, as is what does not fit.
+//! Guarantees: letter case and a space before the unit make no difference. A fraction of a byte is rounded up.
 
 use thiserror::Error;
 
-/// Volumes are multiples of this many bytes.
+/// Volume sizes are multiples of this many bytes.
 pub const BLOCK: u64 = 4096;
 /// Smallest volume.
 pub const MIN_VOLUME: u64 = 1 << 20;
 /// Largest volume.
 pub const MAX_VOLUME: u64 = 64 << 40;
 
-/// Longest text that is looked at as a size.
+/// Longest text that is parsed as a size, in characters.
 const MAX_TEXT: usize = 40;
 
 const FORM: &str = "write a number of bytes, or a number with Ki, Mi, Gi, Ti (powers of 1024) or k, M, G, T \
                     (powers of 1000), such as 10Gi";
 
-/// Why a size is not one.
+/// An invalid size.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SizeError {
-    /// Not a number with a suffix.
-    #[error("{text:?} is not a size; {FORM}")]
+    /// Not a number followed by a unit.
+    #[error("{text:?} is not a size; {}", form_hint(text))]
     Form {
-        /// What was given, cut to a printable length.
+        /// The input, truncated to a printable length.
         text: String,
     },
-    /// The number is followed by a suffix that is none.
-    #[error("{suffix:?} in {text:?} is not a unit of size; {FORM}")]
+    /// The unit is unknown or ambiguous.
+    #[error("{suffix:?} in {text:?} is not a unit of size; {}", unit_hint(suffix))]
     Unit {
-        /// What was given.
+        /// The input.
         text: String,
-        /// Its suffix.
+        /// The text after the number.
         suffix: String,
     },
     /// Below zero.
-    #[error("{text:?} is negative; a size is not")]
+    #[error("{text:?} is negative; a size cannot be")]
     Negative {
-        /// What was given.
+        /// The input.
         text: String,
     },
-    /// Not whole bytes.
-    #[error("{text:?} is not a whole number of bytes")]
+    /// A fraction without a unit.
+    #[error("{text:?} is not a whole number of bytes; add a unit, as in 1.5Gi")]
     Fraction {
-        /// What was given.
+        /// The input.
         text: String,
     },
     /// More than 2^64 - 1 bytes.
-    #[error("{text:?} is more than any size can be")]
+    #[error("{text:?} is too large for a size")]
     Overflow {
-        /// What was given.
+        /// The input.
         text: String,
     },
     /// Below [`MIN_VOLUME`].
-    #[error("{bytes} bytes are too few for a volume; the smallest is 1 MiB (1Mi), the largest 64 TiB (64Ti)")]
+    #[error("a volume of {bytes} bytes is too small; the minimum is 1 MiB (1Mi), the maximum 64 TiB (64Ti)")]
     VolumeTooSmall {
-        /// What was asked for.
+        /// The requested size.
         bytes: u64,
     },
     /// Above [`MAX_VOLUME`].
-    // In bytes: rounded, a size just above the largest would read like the largest.
-    #[error(
-        "{bytes} bytes are too many for a volume; the smallest is 1 MiB (1Mi), the largest 64 TiB (64Ti)"
-    )]
+    // In bytes, because a rounded size just above the maximum would look like the maximum.
+    #[error("a volume of {bytes} bytes is too large; the minimum is 1 MiB (1Mi), the maximum 64 TiB (64Ti)")]
     VolumeTooLarge {
-        /// What was asked for.
+        /// The requested size.
         bytes: u64,
     },
 }
 
-/// Bytes in a text such as `10Gi`.
+fn form_hint(text: &str) -> &'static str {
+    if text.contains(',') {
+        "a comma can separate thousands or mark a fraction; write 1500G or 1.5G"
+    } else {
+        FORM
+    }
+}
+
+fn unit_hint(suffix: &str) -> &'static str {
+    if is_bit_rate(suffix) {
+        "it usually means bits per second; write bytes per second, such as 25MB/s"
+    } else {
+        FORM
+    }
+}
+
+fn is_bit_rate(suffix: &str) -> bool {
+    let capital_prefix = suffix.starts_with(|c: char| c.is_ascii_uppercase());
+    suffix.contains("bit") || suffix.ends_with("bps") || (capital_prefix && suffix.ends_with("b/s"))
+}
+
+/// Parses a size in bytes, such as `10Gi`. `G` and `GB` are powers of 1000, `Gi` and `GiB` powers of 1024.
 pub fn parse(text: &str) -> Result<u64, SizeError> {
-    let given = text.trim();
-    let owned = || given.chars().take(MAX_TEXT).collect::<String>();
-    if given.chars().count() > MAX_TEXT {
+    parse_with(text, unit)
+}
+
+/// Parses a rate in bytes per second: a size, optionally followed by `/s`.
+pub fn parse_rate(text: &str) -> Result<u64, SizeError> {
+    parse_with(text, |suffix| {
+        unit(suffix.strip_suffix("/s").unwrap_or(suffix)).filter(|_| !is_bit_rate(suffix))
+    })
+}
+
+fn parse_with(text: &str, unit: impl Fn(&str) -> Option<u128>) -> Result<u64, SizeError> {
+    let input = text.trim();
+    let owned = || input.chars().take(MAX_TEXT).collect::<String>();
+    if input.chars().count() > MAX_TEXT {
         return Err(SizeError::Form { text: owned() });
     }
-    if given.starts_with('-') {
+    if input.starts_with('-') {
         return Err(SizeError::Negative { text: owned() });
     }
-    let end = given
-        .find(|c: char| !c.is_ascii_digit() && c != '.')
-        .unwrap_or(given.len());
-    let (number, suffix) = given.split_at(end);
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let end = input.find(|c: char| !matches!(c, '0'..='9' | '.' | ','));
+    let (number, suffix) = input.split_at(end.unwrap_or(input.len()));
+    let suffix = suffix.trim_start();
+    let (whole, fraction) = number.split_once(['.', ',']).unwrap_or((number, ""));
     let digits = format!("{whole}{fraction}");
-    if digits.is_empty() || fraction.contains('.') {
+    // A comma before one or two digits can only be a decimal comma.
+    let ambiguous = number.contains(',') && !(1..=2).contains(&fraction.len());
+    if digits.is_empty() || fraction.contains(['.', ',']) || ambiguous {
         return Err(SizeError::Form { text: owned() });
     }
     let overflow = || SizeError::Overflow { text: owned() };
@@ -98,29 +129,30 @@ pub fn parse(text: &str) -> Result<u64, SizeError> {
     let places = u32::try_from(fraction.len()).map_err(|_| overflow())?;
     let divisor = 10_u128.checked_pow(places).ok_or_else(overflow)?;
     let product = mantissa.checked_mul(unit).ok_or_else(overflow)?;
-    if product % divisor != 0 {
+    if unit == 1 && product % divisor != 0 {
         return Err(SizeError::Fraction { text: owned() });
     }
-    u64::try_from(product / divisor).map_err(|_| overflow())
+    u64::try_from(product.div_ceil(divisor)).map_err(|_| overflow())
 }
 
-/// What a suffix multiplies by. `GiB` and `GB` are understood as `Gi` and `G`; `K` as `k`.
+/// The number of bytes in a unit.
 fn unit(suffix: &str) -> Option<u128> {
-    let bare = match suffix {
-        "" | "B" => return Some(1),
-        other => other.strip_suffix('B').unwrap_or(other),
+    let suffix = suffix.to_ascii_lowercase();
+    let prefix = match suffix.as_str() {
+        "" | "b" | "bytes" => return Some(1),
+        other => other.strip_suffix('b').unwrap_or(other),
     };
-    let (letter, base) = match bare.strip_suffix('i') {
+    let (letter, base) = match prefix.strip_suffix('i') {
         Some(letter) => (letter, 1024_u128),
-        None => (bare, 1000),
+        None => (prefix, 1000),
     };
     let power = match letter {
-        "k" | "K" => 1,
-        "M" => 2,
-        "G" => 3,
-        "T" => 4,
-        "P" => 5,
-        "E" => 6,
+        "k" => 1,
+        "m" => 2,
+        "g" => 3,
+        "t" => 4,
+        "p" => 5,
+        "e" => 6,
         _ => return None,
     };
     base.checked_pow(power)
@@ -175,6 +207,15 @@ mod tests {
             ("64Ti", 64 << 40),
             (" 1GiB ", 1 << 30),
             ("1GB", 1_000_000_000),
+            ("10 GiB", 10 << 30),
+            ("10.0\u{a0}gib", 10 << 30),
+            ("10g", 10_000_000_000),
+            ("10gb", 10_000_000_000),
+            ("500m", 500_000_000),
+            ("1,5G", 1_500_000_000),
+            ("1.1Gi", 1_181_116_007),
+            ("0.1Gi", 107_374_183),
+            ("1.3GiB", 1_395_864_372),
             ("15Ei", 15 << 60),
             ("18446744073709551615", u64::MAX),
         ] {
@@ -191,15 +232,37 @@ mod tests {
                 "{bad}"
             );
         }
-        for bad in ["1g", "1m", "1i", "10 Gi", "1Gi5", "0x10"] {
+        for bad in ["1i", "1 0", "1G/s", "1Gi5", "0x10"] {
             assert!(matches!(parse(bad), Err(SizeError::Unit { .. })), "{bad}");
         }
         assert_eq!(parse("-1Gi"), Err(SizeError::Negative { text: text("-1Gi") }));
-        assert_eq!(parse("0.1Gi"), Err(SizeError::Fraction { text: text("0.1Gi") }));
+        for ambiguous in ["1,500G", "1,500,000", "1.000,5M"] {
+            assert!(
+                parse(ambiguous)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("a comma can separate")
+            );
+        }
         assert_eq!(parse("1.5"), Err(SizeError::Fraction { text: text("1.5") }));
         assert_eq!(parse("16Ei"), Err(SizeError::Overflow { text: text("16Ei") }));
         let long = "9".repeat(40);
         assert_eq!(parse(&long), Err(SizeError::Overflow { text: long }));
+    }
+
+    #[test]
+    fn a_rate_is_in_bytes_per_second() {
+        for text in ["200MB/s", "200 mb/s", "200M"] {
+            assert_eq!(parse_rate(text), Ok(200_000_000), "{text}");
+        }
+        for bits in ["200Mb/s", "200 Mbit/s", "200Mbps"] {
+            assert!(
+                parse_rate(bits)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("bits per second")
+            );
+        }
     }
 
     #[test]

@@ -1,93 +1,164 @@
-//! The settings of a daemon in one TOML file: each key is a flag's name, with hyphens or underscores.
+//! A daemon's configuration file. It is TOML, and each key is the name of a flag, with hyphens or underscores.
 //!
 //! ```toml
 //! # /etc/stor/controller.toml, for `stor-controller run --config /etc/stor/controller.toml`
 //! dir = "/var/lib/stor/controller"
-//! replace_after = 30
+//! replace_after = "30m"
 //! api_plain = true
 //! ```
 //!
-//! What is given as a flag counts before the environment, and that before the file. Promises: a key that no command of
-//! the program knows is an error, never passed over; a value is judged like the flag's own. Does not: read secrets, which
-//! have files of their own.
+//! A flag overrides the environment, and the environment overrides the file.
+//!
+//! Guarantees: a key that no command of the program has is an error, a value goes through the flag's own parser,
+//! and an error names the file and the key. Non-goals: secrets, which have their own files.
 
-use std::ffi::{OsStr, OsString};
+use std::collections::BTreeSet;
+use std::error::Error as _;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 use thiserror::Error;
 use toml::{Table, Value};
 
-/// Where the file may be named instead of `--config`.
+/// Names the file if [`FLAG`] does not.
 const VARIABLE: &str = "STOR_CONFIG";
 const FLAG: &str = "--config";
 
-/// The file can't be used.
+/// The configuration file cannot be used.
 #[derive(Debug, Error)]
-pub enum ConfigError {
-    /// It can't be read.
-    #[error("cannot read the settings in {}: {source}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// It is no TOML.
-    #[error("{} is no TOML: {source}", path.display())]
-    Toml {
-        /// The file.
-        path: PathBuf,
-        /// Where and why.
-        source: Box<toml::de::Error>,
-    },
-    /// Nobody knows that setting.
-    #[error("{}: there is no setting {key}; there are {}", path.display(), known.join(", "))]
-    Unknown {
-        /// The file.
-        path: PathBuf,
-        /// As it stands there.
-        key: String,
-        /// All that could be there.
-        known: Vec<String>,
-    },
-    /// Not a value a flag could have.
-    #[error("{}: {key} is a table or a date; a text, a number, true or false, or a list of these is expected", path.display())]
-    Value {
-        /// The file.
-        path: PathBuf,
-        /// Its key.
-        key: String,
-    },
+#[error("{}: {problem}", path.display())]
+pub struct ConfigError {
+    path: PathBuf,
+    problem: Problem,
 }
 
-/// The arguments of a program with what its file adds, for [`clap::Parser::parse_from`]. `given` begins with the program.
-pub fn with_file(program: &Command, given: Vec<OsString>) -> Result<Vec<OsString>, ConfigError> {
-    let Some(path) = file(&given) else {
-        return Ok(given);
-    };
-    let text = std::fs::read_to_string(&path).map_err(|source| ConfigError::Read {
-        path: path.clone(),
-        source,
-    })?;
-    let table: Table = text.parse().map_err(|source| ConfigError::Toml {
-        path: path.clone(),
-        source: Box::new(source),
-    })?;
-    add(program, given, &table, &path)
+#[derive(Debug, Error)]
+enum Problem {
+    #[error("cannot read the configuration file: {0}")]
+    Read(std::io::Error),
+    #[error("{0}")]
+    Toml(Box<toml::de::Error>),
+    #[error("unknown key {key:?}; the valid keys are {}", valid.join(", "))]
+    UnknownKey { key: String, valid: Vec<String> },
+    #[error("{key}: {reason}")]
+    WrongType { key: String, reason: String },
+    #[error("{key}: {reason}")]
+    InvalidValue { key: String, reason: String },
 }
 
-/// The file that the arguments or the environment name.
-fn file(given: &[OsString]) -> Option<PathBuf> {
-    let mut words = given.iter();
+impl ConfigError {
+    /// The exit status of the program. An invalid value is a usage error, as it is on the command line.
+    pub fn exit_code(&self) -> ExitCode {
+        match self.problem {
+            Problem::InvalidValue { .. } => ExitCode::from(2),
+            Problem::Read(_) | Problem::Toml(_) | Problem::UnknownKey { .. } | Problem::WrongType { .. } => {
+                ExitCode::FAILURE
+            }
+        }
+    }
+}
+
+/// A command line, extended by the configuration file.
+#[derive(Debug)]
+pub struct Arguments {
+    /// The input of [`clap::Parser::parse_from`].
+    pub words: Vec<OsString>,
+    file: Option<PathBuf>,
+    /// Long names of the flags that the file set.
+    from_file: BTreeSet<String>,
+}
+
+impl Arguments {
+    /// Adds the settings of the configuration file, if there is one. `words` begins with the program name.
+    pub fn load(program: &Command, words: Vec<OsString>) -> Result<Self, ConfigError> {
+        let mut arguments = Self::without_file(words);
+        arguments.file = file(&arguments.words);
+        if let Some(path) = arguments.file.clone() {
+            let added = arguments.add_file(program, &path);
+            added.map_err(|problem| ConfigError { path, problem })?;
+        }
+        Ok(arguments)
+    }
+
+    /// The command line alone, for a command that has no configuration.
+    pub fn without_file(words: Vec<OsString>) -> Self {
+        Self {
+            words,
+            file: None,
+            from_file: BTreeSet::new(),
+        }
+    }
+
+    /// Prefixes an error message with the file and the keys, if it names flags that the file set.
+    pub fn locate(&self, message: &str) -> String {
+        let words = message.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
+        let flags = words.filter_map(|word| self.from_file.get(word.strip_prefix("--")?));
+        let keys: BTreeSet<String> = flags.map(|flag| flag.replace('-', "_")).collect();
+        match &self.file {
+            Some(path) if !keys.is_empty() => {
+                format!(
+                    "{}: {}: {message}",
+                    path.display(),
+                    Vec::from_iter(keys).join(", ")
+                )
+            }
+            _ => message.to_owned(),
+        }
+    }
+
+    /// Prints the result of a successful `--check-config`.
+    #[expect(clippy::print_stdout, reason = "the output of --check-config")]
+    pub fn report_valid(&self) {
+        match &self.file {
+            Some(path) => println!("{}: the configuration is valid", path.display()),
+            None => println!("the configuration is valid"),
+        }
+    }
+
+    fn add_file(&mut self, program: &Command, path: &Path) -> Result<(), Problem> {
+        let text = stor_input::text::read(path).map_err(Problem::Read)?;
+        let table: Table = text.parse().map_err(|error| Problem::Toml(Box::new(error)))?;
+        let command_line = self.words.clone();
+        let mut words = command_line.iter().skip(1);
+        let command = words.find_map(|word| program.find_subcommand(word.to_str()?));
+        for (key, value) in table {
+            let name = key.replace('_', "-");
+            if !program.get_subcommands().any(|one| flag(one, &name).is_some()) {
+                let valid = valid_keys(program);
+                return Err(Problem::UnknownKey { key, valid });
+            }
+            // One file serves all commands of a program; each takes the keys that it has flags for.
+            let Some(flag) = command.and_then(|command| flag(command, &name)) else {
+                continue;
+            };
+            if is_overridden(&command_line, flag, &name) {
+                continue;
+            }
+            let words = match to_words(flag, &name, &value) {
+                Ok(words) => words,
+                Err(reason) => return Err(Problem::WrongType { key, reason }),
+            };
+            if let Err(reason) = validate(flag, &name, &words) {
+                return Err(Problem::InvalidValue { key, reason });
+            }
+            self.words.extend(words.into_iter().map(OsString::from));
+            self.from_file.insert(name);
+        }
+        Ok(())
+    }
+}
+
+/// The file that the command line or the environment names.
+fn file(words: &[OsString]) -> Option<PathBuf> {
+    let mut words = words.iter();
     while let Some(word) = words.next() {
         if word == FLAG {
             return words.next().map(PathBuf::from);
         }
-        let text = word
-            .to_str()
-            .and_then(|text| text.strip_prefix(FLAG)?.strip_prefix('='));
-        if let Some(path) = text {
+        let text = word.to_str();
+        if let Some(path) = text.and_then(|text| text.strip_prefix(FLAG)?.strip_prefix('=')) {
             return Some(PathBuf::from(path));
         }
     }
@@ -96,164 +167,75 @@ fn file(given: &[OsString]) -> Option<PathBuf> {
         .map(PathBuf::from)
 }
 
-fn add(
-    program: &Command,
-    mut given: Vec<OsString>,
-    table: &Table,
-    path: &Path,
-) -> Result<Vec<OsString>, ConfigError> {
-    let command = given
-        .iter()
-        .skip(1)
-        .find_map(|word| program.find_subcommand(word.to_str()?));
-    let said = given.clone();
-    for (key, value) in table {
-        let name = key.replace('_', "-");
-        let flag = |command: &Command| {
-            command
-                .get_arguments()
-                .find(|arg| arg.get_long() == Some(&name))
-                .cloned()
-        };
-        if !program.get_subcommands().any(|command| flag(command).is_some()) {
-            return Err(ConfigError::Unknown {
-                path: path.to_owned(),
-                key: key.clone(),
-                known: known(program),
-            });
-        }
-        // One file serves all commands of a program; each takes what it has a flag for.
-        let Some(flag) = command.and_then(flag) else {
-            continue;
-        };
-        if !is_said(&said, &flag, &name) {
-            given.extend(words(&flag, &name, value).ok_or_else(|| ConfigError::Value {
-                path: path.to_owned(),
-                key: key.clone(),
-            })?);
-        }
-    }
-    Ok(given)
+fn flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|arg| arg.get_long() == Some(name))
 }
 
-fn known(program: &Command) -> Vec<String> {
-    let mut known: Vec<String> = program
+fn valid_keys(program: &Command) -> Vec<String> {
+    let keys: BTreeSet<String> = program
         .get_subcommands()
         .filter(|command| !command.is_hide_set())
         .flat_map(|command| command.get_arguments().filter_map(Arg::get_long))
         .filter(|name| !["help", "version", "config", "check-config"].contains(name))
-        .map(str::to_owned)
+        .map(|name| name.replace('-', "_"))
         .collect();
-    known.sort();
-    known.dedup();
-    known
+    Vec::from_iter(keys)
 }
 
-/// On the command line or in the environment.
-fn is_said(said: &[OsString], flag: &Arg, name: &str) -> bool {
-    let is_it = |word: &OsStr| {
-        let text = word
-            .to_str()
-            .and_then(|text| text.strip_prefix("--")?.strip_prefix(name));
-        text.is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
-    };
-    said.iter().any(|word| is_it(word))
+/// Whether the command line or the environment sets the flag.
+fn is_overridden(command_line: &[OsString], flag: &Arg, name: &str) -> bool {
+    let mut rests = command_line
+        .iter()
+        .filter_map(|word| word.to_str()?.strip_prefix("--")?.strip_prefix(name));
+    rests.any(|rest| rest.is_empty() || rest.starts_with('='))
         || flag
             .get_env()
             .is_some_and(|name| std::env::var_os(name).is_some())
 }
 
-/// What one would write for it.
-fn words(flag: &Arg, name: &str, value: &Value) -> Option<Vec<OsString>> {
-    let text = |value: &Value| match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Integer(number) => Some(number.to_string()),
-        Value::Float(number) => Some(number.to_string()),
-        Value::Boolean(is) => Some(is.to_string()),
-        Value::Datetime(_) | Value::Array(_) | Value::Table(_) => None,
+/// The command-line form of a value.
+fn to_words(flag: &Arg, name: &str, value: &Value) -> Result<Vec<String>, String> {
+    let scalar = |value: &Value| match value {
+        Value::String(text) => Ok(text.clone()),
+        Value::Integer(number) => Ok(number.to_string()),
+        Value::Float(number) => Ok(number.to_string()),
+        Value::Boolean(boolean) => Ok(boolean.to_string()),
+        Value::Datetime(_) | Value::Array(_) | Value::Table(_) => Err(format!(
+            "expected a string, a number or a boolean, not a TOML {}",
+            value.type_str()
+        )),
     };
     if !flag.get_action().takes_values() {
-        return match value {
-            Value::Boolean(true) => Some(vec![format!("--{name}").into()]),
-            Value::Boolean(false) => Some(Vec::new()),
-            _ => None,
-        };
+        let is_set = stor_input::boolean(&scalar(value)?).map_err(|error| error.to_string())?;
+        return Ok(Vec::from_iter(is_set.then(|| format!("--{name}"))));
     }
     let values = match value {
-        Value::Array(values) => values.iter().map(text).collect::<Option<Vec<_>>>()?,
-        value => vec![text(value)?],
+        Value::Array(values) => values.iter().map(scalar).collect::<Result<_, _>>()?,
+        value => vec![scalar(value)?],
     };
-    Some(
-        values
-            .into_iter()
-            .map(|value| format!("--{name}={value}").into())
-            .collect(),
-    )
+    Ok(values.iter().map(|value| format!("--{name}={value}")).collect())
+}
+
+/// Runs the flag's parser alone, so that the error can be attributed to the key.
+fn validate(flag: &Arg, name: &str, words: &[String]) -> Result<(), String> {
+    if !flag.get_action().takes_values() {
+        return Ok(());
+    }
+    if words.len() > 1 && !matches!(flag.get_action(), ArgAction::Append) {
+        return Err("expected one value, not a list".to_owned());
+    }
+    let parser = Arg::new("value")
+        .action(ArgAction::Append)
+        .value_delimiter(flag.get_value_delimiter())
+        .value_parser(flag.get_value_parser().clone())
+        .long("value");
+    let words = words.iter().map(|word| word.replacen(name, "value", 1));
+    let command = Command::new("check").no_binary_name(true).arg(parser);
+    command.try_get_matches_from(words).map(drop).map_err(|error| {
+        let reason = error.source().map(ToString::to_string);
+        reason.unwrap_or_else(|| error.kind().to_string())
+    })
 }
 
 #[cfg(test)]
-mod tests {
-    use clap::ArgAction;
-
-    use super::*;
-
-    fn program() -> Command {
-        let flag = |name: &'static str| Arg::new(name).long(name);
-        Command::new("daemon")
-            .subcommand(
-                Command::new("run")
-                    .arg(flag("config"))
-                    .arg(flag("dir"))
-                    .arg(flag("controller").action(ArgAction::Append))
-                    .arg(flag("api-plain").action(ArgAction::SetTrue))
-                    .arg(flag("replace-after").env("STOR_CONFIG_TEST_AFTER")),
-            )
-            .subcommand(Command::new("init").arg(flag("name")))
-    }
-
-    fn added(text: &str, line: &str) -> Result<String, String> {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), text).unwrap();
-        let line = format!("daemon {line} --config={}", file.path().display());
-        let given: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let count = given.len();
-        let all = with_file(&program(), given).map_err(|error| error.to_string())?;
-        program()
-            .try_get_matches_from(&all)
-            .map_err(|error| error.to_string())?;
-        let rest: Vec<&str> = all[count..].iter().map(|word| word.to_str().unwrap()).collect();
-        Ok(rest.join(" "))
-    }
-
-    #[test]
-    fn each_key_is_a_flag() {
-        let text = "dir = '/srv'\ncontroller = ['https://a:1', 'https://b:1']\napi_plain = true\nreplace-after = 30\nname = 'c1'";
-        assert_eq!(
-            added(text, "run").unwrap(),
-            "--api-plain --controller=https://a:1 --controller=https://b:1 --dir=/srv --replace-after=30"
-        );
-        assert_eq!(added("api_plain = false", "run").unwrap(), "");
-    }
-
-    #[test]
-    fn what_is_said_counts_first() {
-        assert_eq!(added("dir = '/srv'", "run --dir /other").unwrap(), "");
-        assert_eq!(added("dir = '/srv'", "run --dir=/other").unwrap(), "");
-    }
-
-    #[test]
-    fn nothing_is_passed_over() {
-        let unknown = added("drectory = '/srv'", "run").unwrap_err();
-        assert!(
-            unknown.contains("there is no setting drectory; there are api-plain, controller, dir"),
-            "{unknown}"
-        );
-        assert!(
-            added("dir = 1979-05-27", "run")
-                .unwrap_err()
-                .contains("dir is a table or a date")
-        );
-        assert!(added("api_plain = 'yes'", "run").is_err());
-        assert!(added("dir = ", "run").unwrap_err().contains("is no TOML"));
-    }
-}
+mod tests;

@@ -235,7 +235,7 @@ impl JoinToken {
     /// which everybody on the machine can see.
     pub fn given(file: Option<&Path>) -> Result<Option<Self>, GivenError> {
         let text = match file {
-            Some(path) => std::fs::read_to_string(path).map_err(|source| GivenError::File {
+            Some(path) => stor_input::text::read(path).map_err(|source| GivenError::File {
                 path: path.to_owned(),
                 source,
             })?,

@@ -9,6 +9,7 @@ use stor_api::client::{Client, Filter, Wish};
 use stor_api::objects::{
     JoinTokenSpec, MemberRole, Node, NodeKind, NodeLeaving, NodeSpec, NodeState, NodeUpdate,
 };
+use stor_input::address::{self, DATA_PORT};
 
 use crate::commands::completion;
 use crate::commands::join_token;
@@ -34,7 +35,7 @@ pub(crate) enum NodeVerb {
         diskless: bool,
         /// Property for placement, such as zone=a; repeatable
         #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property)]
-        property: Vec<(String, String)>,
+        property: Vec<parse::PropertyList>,
         /// Of a diskless node: whose it is [default: the cluster's own]
         #[arg(long, add = completion::tenants(), value_parser = parse::existing, requires = "diskless")]
         tenant: Option<String>,
@@ -54,7 +55,7 @@ pub(crate) enum NodeVerb {
         name: String,
         /// New value; `KEY=` removes the property; repeatable
         #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property, required_unless_present = "address")]
-        property: Vec<(String, String)>,
+        property: Vec<parse::PropertyList>,
         /// New host name or IP address, without a port
         #[arg(long, value_name = "HOST")]
         address: Option<String>,
@@ -189,13 +190,14 @@ async fn set(context: &Context, name: &str, update: &NodeUpdate) -> Result<(), F
     context
         .out
         .object(&node, |node| format!("node {} changed\n", node.name))?;
-    if update.address.is_some()
-        && let Some((host, port)) = node.data_address.as_ref().and_then(|at| at.rsplit_once(':'))
-        && host.trim_matches(['[', ']']) != node.address.trim_matches(['[', ']'])
+    if let Some((given, served)) = update.address.as_ref().zip(node.data_address.as_ref())
+        && let Ok((host, Some(served_port))) = address::host_and_port(served)
+        && let new_port = port(given).unwrap_or(served_port)
+        && (host, served_port) != (node.address.as_str(), new_port)
     {
         context.out.remark(&format!(
-            "its replicas are still served at {host}:{port}; to move them, restart its satellite with {}",
-            data_flags(&node.address, port.parse().unwrap_or(DATA_PORT))
+            "its replicas are still served at {served}; to move them, restart its satellite with {}",
+            data_flags(&node.address, new_port)
         ));
     }
     Ok(())
@@ -219,7 +221,7 @@ async fn create(context: &Context, spec: &NodeSpec) -> Result<(), Failure> {
     let node = context.client.create_node(spec).await?;
     // Programs make a token when they want one.
     let line = match context.out.format {
-        Format::Table => start_line(&context.client, &node).await,
+        Format::Table => start_line(&context.client, &node, port(&spec.address).unwrap_or(DATA_PORT)).await,
         Format::Json | Format::Yaml => Some(String::new()),
     };
     context.out.object(&node, |node| {
@@ -239,7 +241,7 @@ async fn create(context: &Context, spec: &NodeSpec) -> Result<(), Failure> {
 
 /// The line that starts the node's satellite. Its controllers are all there are now; the satellite learns
 /// of others later.
-async fn start_line(client: &Client, node: &Node) -> Option<String> {
+async fn start_line(client: &Client, node: &Node, data_port: u16) -> Option<String> {
     // The node was made; without an answer the line is shown without its arguments.
     let controllers = client.controllers().await.ok()?;
     let spec = JoinTokenSpec {
@@ -248,20 +250,22 @@ async fn start_line(client: &Client, node: &Node) -> Option<String> {
     };
     let token = client.create_join_token(&spec).await.ok()?;
     let mut line = format!(
-        "STOR_JOIN_TOKEN={} \\\n  stor-satellite run --node {} --state-dir /var/lib/stor",
+        "STOR_JOIN_TOKEN={} \\\n  stor-satellite run --node {} --state-dir /var/lib/stor/satellite",
         token.token, node.name
     );
     for controller in &controllers {
         line.extend([format!(" --controller {}", controller.peer_address)]);
     }
     if node.kind == NodeKind::Storage {
-        line.extend([" ", &data_flags(&node.address, DATA_PORT)]);
+        line.extend([" ", &data_flags(&node.address, data_port)]);
     }
     (!controllers.is_empty()).then_some(line)
 }
 
-/// Where a storage node serves its replicas unless told otherwise.
-const DATA_PORT: u16 = 3371;
+/// The port that the user gave with a node's address.
+fn port(address: &str) -> Option<u16> {
+    address::host_and_port(address).ok()?.1
+}
 
 fn kind(kind: NodeKind) -> &'static str {
     match kind {

@@ -32,7 +32,7 @@ pub(crate) enum PoolVerb {
         #[command(flatten)]
         place: Place,
         /// Tag, such as nvme, that volumes can ask for; repeatable
-        #[arg(long, value_parser = parse::tag)]
+        #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
         tag: Vec<String>,
         /// How many times the capacity may be promised to volumes [default: 20]
         #[arg(long, value_name = "FACTOR", value_parser = parse::overprovision)]
@@ -58,7 +58,7 @@ pub(crate) enum PoolVerb {
         #[arg(long, add = completion::nodes(), value_parser = parse::existing)]
         node: String,
         /// Replaces the tags; repeatable
-        #[arg(long, value_parser = parse::tag, conflicts_with = "no_tags")]
+        #[arg(long, value_delimiter = ',', value_parser = parse::tag, conflicts_with = "no_tags")]
         tag: Vec<String>,
         /// Removes all tags
         #[arg(long)]

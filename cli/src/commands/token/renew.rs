@@ -23,7 +23,7 @@ pub(super) async fn renew(context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     let cannot = |error: String| Failure::failed(format!("{} is not renewed", path.display())).why(error);
-    let text = fs::read_to_string(path).map_err(|error| cannot(error.to_string()))?;
+    let text = stor_input::text::read(path).map_err(|error| cannot(error.to_string()))?;
     let token: AccessToken = text.parse().map_err(|error| cannot(format!("{error}")))?;
     let renewed = context.client.renew_token().await?;
     let token = token

@@ -117,7 +117,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, add = completion::pools(), value_parser = parse::existing)]
     pool: Option<String>,
     /// Tag the pool must have; repeatable
-    #[arg(long, value_parser = parse::tag)]
+    #[arg(long, value_delimiter = ',', value_parser = parse::tag)]
     tag: Vec<String>,
     /// Node property, such as zone, that must differ between replicas
     #[arg(long, value_name = "PROPERTY", value_parser = parse::property_key)]
@@ -127,7 +127,7 @@ pub(crate) struct CreateArgs {
     together: Option<String>,
     /// Where it will be used, as in zone=a: with --together its replicas are there, if all of them can be; repeatable
     #[arg(long, value_name = "PROPERTY=VALUE", value_parser = parse::property)]
-    near: Vec<(String, String)>,
+    near: Vec<parse::PropertyList>,
     /// I/O waits rather than go on with fewer copies in sync [default: 1 of up to 2, 2 of more]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     min_in_sync: Option<u8>,
@@ -248,7 +248,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         tags: args.tag,
         spread: args.spread,
         together: args.together,
-        near: args.near.into_iter().collect(),
+        near: parse::properties(args.near)?,
         min_in_sync: args.min_in_sync,
         tenant: args.tenant,
     };

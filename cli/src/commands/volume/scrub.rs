@@ -27,7 +27,7 @@ pub(crate) struct ScrubArgs {
     prefer: Option<String>,
     /// Read at most so much of each replica a second, such as 100Mi; a quarter of that while clients wait for something
     /// [default: the cluster's, 32Mi]
-    #[arg(long, value_name = "SIZE", value_parser = parse::rate, conflicts_with_all = ["cancel", "acknowledge"])]
+    #[arg(long, value_name = "SIZE", value_parser = stor_api::size::parse_rate, conflicts_with_all = ["cancel", "acknowledge"])]
     rate: Option<u64>,
     /// End the one that is under way; what it has mended stays so
     #[arg(long, conflicts_with = "acknowledge")]

@@ -24,11 +24,11 @@ pub(crate) struct SetArgs {
     #[arg(long, value_name = "N")]
     iops: Option<u64>,
     /// Bytes of clients that are read and written in a second, as in 200Mi; 0: no limit
-    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse_rate)]
     bandwidth: Option<u64>,
     /// Something to know it by; `KEY=` removes the property; repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse::property)]
-    property: Vec<(String, String)>,
+    property: Vec<parse::PropertyList>,
     /// Class that it follows from now on, and nothing else that it was made with; replicas that do not fit move
     #[arg(long, add = completion::classes(), value_parser = parse::existing)]
     class: Option<String>,

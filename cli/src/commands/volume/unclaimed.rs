@@ -89,13 +89,13 @@ pub(super) async fn unclaimed(context: &Context, args: UnclaimedArgs) -> Result<
 fn read(args: &UnclaimedArgs) -> Result<BTreeMap<String, String>, Failure> {
     let name = args.file.display();
     let text = if args.file.as_os_str() == "-" {
-        let mut text = String::new();
-        std::io::stdin().read_to_string(&mut text).map(|_| text)
+        let mut text = Vec::new();
+        std::io::stdin().read_to_end(&mut text).map(|_| text)
     } else {
-        std::fs::read_to_string(&args.file)
+        std::fs::read(&args.file)
     };
     let text = text.map_err(|error| Failure::new(Exit::Usage, format!("{name} can't be read: {error}")))?;
-    let list: List = serde_json::from_str(&text).map_err(|error| {
+    let list: List = serde_json::from_str(&stor_input::text::decode(&text)).map_err(|error| {
         Failure::new(
             Exit::Usage,
             format!("{name} is no list of PersistentVolumes: {error}"),

@@ -1,5 +1,7 @@
 //! Nodes and their disks.
 
+use std::collections::BTreeMap;
+
 use axum::Extension;
 use axum::http::StatusCode;
 use stor_api::name;
@@ -61,17 +63,15 @@ pub(super) async fn create(
     Body(spec): Body<NodeSpec>,
 ) -> Answer {
     name::check(name::Kind::Node, &spec.name).map_err(Failure::invalid)?;
-    name::check_properties(&spec.properties).map_err(Failure::invalid)?;
-    check_address(&spec.address)?;
+    let properties = node_properties(&spec.properties)?;
     let wish = NodeWish {
         name: spec.name.clone(),
-        address: spec.address,
+        address: node_host(&spec.address)?,
         kind: match spec.kind {
             NodeKind::Storage => command::NodeKind::Storage,
             NodeKind::Diskless => command::NodeKind::Diskless,
         },
-        properties: spec
-            .properties
+        properties: properties
             .into_iter()
             .filter(|(_, value)| !value.is_empty())
             .collect(),
@@ -84,14 +84,19 @@ pub(super) async fn create(
     .await
 }
 
-/// A host name or address, without a port: the satellite tells its ports itself.
-fn check_address(address: &str) -> Result<(), Failure> {
-    name::address::check_host(address).map_err(|error| {
-        Failure::invalid(error).remedy(
-            "give the host name or IP address under which the other nodes reach it; the port is the satellite's \
-             (--data-listen)",
-        )
-    })
+/// The host of a node's address. A port is dropped, because the satellite reports the one it listens on.
+fn node_host(address: &str) -> Result<String, Failure> {
+    let (host, _) = stor_input::address::host_and_port(address).map_err(|error| {
+        Failure::invalid(error).remedy("give the host name or IP address at which the other nodes reach it")
+    })?;
+    Ok(host.to_owned())
+}
+
+/// The properties of a node as placement must see them: trimmed, and with lists split.
+fn node_properties(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Failure> {
+    let properties = stor_input::property::normalize(given).map_err(Failure::invalid)?;
+    name::check_properties(&properties).map_err(Failure::invalid)?;
+    Ok(properties)
 }
 
 /// Change a node's address or properties.
@@ -104,11 +109,11 @@ pub(super) async fn set(
     IfMatch(expect): IfMatch,
     Body(wanted): Body<NodeUpdate>,
 ) -> Answer {
-    name::check_properties(&wanted.properties).map_err(Failure::invalid)?;
-    let count = wanted.properties.len();
+    let properties = node_properties(&wanted.properties)?;
+    let address = wanted.address.as_deref().map(node_host).transpose()?;
+    let count = properties.len();
     let mut step = format!("set {count} properties of node {name}");
-    if let Some(address) = &wanted.address {
-        check_address(address)?;
+    if let Some(address) = &address {
         if load::level(ctx.look().await?.rows()).await? < FAULT_RECOVERY {
             let title = "the address of a node can't be changed while a controller runs an older version";
             return Err(Failure::conflict("state", title).remedy("upgrade all controllers first"));
@@ -121,8 +126,8 @@ pub(super) async fn set(
     let action = Action::ChangeNode {
         name: name.clone(),
         expect,
-        properties: wanted.properties,
-        address: wanted.address,
+        properties,
+        address,
     };
     change(&ctx, manner, action, step, |_| {
         show_node(&ctx, &name, StatusCode::OK)

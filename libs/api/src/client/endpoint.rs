@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::{Method, RequestBuilder};
+use stor_input::address::{self, API_PORT};
+use stor_input::text;
 use stor_pki::AccessToken;
 
 use super::{Options, SetupError};
@@ -108,6 +110,29 @@ impl Access {
     }
 }
 
+/// The URLs to try for an address as a user gives it. `HOST` and `HOST:PORT` use TLS. A URL without a port may be
+/// a proxy on the scheme's own port, so that port is tried before the API's.
+pub(super) fn candidates(given: &str) -> Vec<String> {
+    let url = given.trim().trim_end_matches('/');
+    let (scheme, rest) = url
+        .split_once("://")
+        .map_or((None, url), |(scheme, rest)| (Some(scheme), rest));
+    match (scheme, address::host_and_port(rest)) {
+        _ if url.starts_with("unix:") => vec![given.to_owned()],
+        (None, Ok((host, port))) => vec![format!(
+            "https://{}",
+            address::join(host, port.unwrap_or(API_PORT))
+        )],
+        (Some(scheme), Ok((host, None))) => {
+            vec![
+                url.to_owned(),
+                format!("{scheme}://{}", address::join(host, API_PORT)),
+            ]
+        }
+        _ => vec![given.to_owned()],
+    }
+}
+
 /// A path that is short enough for a socket, and what has to stay open for it.
 fn near(path: &Path) -> (PathBuf, Option<Arc<File>>) {
     let short = || (path.to_owned(), None);
@@ -158,7 +183,7 @@ fn check(given: &str, url: &str) -> Result<reqwest::Url, SetupError> {
 }
 
 fn token(path: &Path) -> Result<AccessToken, SetupError> {
-    let text = std::fs::read_to_string(path).map_err(|source| SetupError::TokenFile {
+    let text = text::read(path).map_err(|source| SetupError::TokenFile {
         path: path.to_owned(),
         source,
     })?;
@@ -169,16 +194,68 @@ fn token(path: &Path) -> Result<AccessToken, SetupError> {
 }
 
 fn authorities(path: &Path) -> Result<Vec<rustls::pki_types::CertificateDer<'static>>, SetupError> {
+    use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject as _;
-    let content = std::fs::read(path).map_err(|source| SetupError::CaFile {
+    let content = File::open(path).and_then(text::read_bytes);
+    let content = content.map_err(|source| SetupError::CaFile {
         path: path.to_owned(),
         source,
     })?;
-    let read: Result<Vec<_>, _> = rustls::pki_types::CertificateDer::pem_slice_iter(&content).collect();
+    // DER: an ASN.1 sequence with a length of one or two bytes. No text begins like this.
+    if matches!(content[..], [0x30, 0x81 | 0x82, ..]) {
+        return Ok(vec![CertificateDer::from(content)]);
+    }
+    // PEM that was copied from YAML is indented.
+    let pem = text::decode(&content);
+    let pem: String = pem.lines().flat_map(|line| [line.trim(), "\n"]).collect();
+    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     match read {
         Ok(all) if !all.is_empty() => Ok(all),
         Ok(_) | Err(_) => Err(SetupError::NoCertificate {
             path: path.to_owned(),
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scheme_and_port_are_optional() {
+        for (given, urls) in [
+            ("c1:3370", "https://c1:3370"),
+            (" c1 ", "https://c1:3370"),
+            ("fd00::1", "https://[fd00::1]:3370"),
+            ("https://c1/", "https://c1 https://c1:3370"),
+            ("https://c1:443", "https://c1:443"),
+            ("unix:/run/api.sock", "unix:/run/api.sock"),
+        ] {
+            assert_eq!(candidates(given).join(" "), urls);
+        }
+    }
+
+    /// `text` as editors and shells save it.
+    fn variants(text: &str) -> [Vec<u8>; 3] {
+        let marked = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let indented = format!("  {}", text.replace('\n', "\n  "));
+        [marked.into_bytes(), utf16, indented.into_bytes()]
+    }
+
+    #[test]
+    fn token_and_ca_files_are_read_in_any_encoding() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let pem = stor_pki::Authority::generate().unwrap().certificate_pem();
+        let der = stor_pki::certificate_from_pem(&pem).unwrap();
+        for content in variants(&pem).into_iter().chain([der.to_vec()]) {
+            std::fs::write(file.path(), content).unwrap();
+            assert_eq!(authorities(file.path()).unwrap(), std::slice::from_ref(&der));
+        }
+        let expected = AccessToken::of(stor_pki::fingerprint(&der), "name", "nonce").reveal();
+        for content in variants(&format!("{expected}\n")) {
+            std::fs::write(file.path(), content).unwrap();
+            assert_eq!(token(file.path()).unwrap().reveal(), expected);
+        }
     }
 }

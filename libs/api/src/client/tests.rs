@@ -324,7 +324,7 @@ fn urls_are_checked() {
     assert_eq!(of("http://127.0.0.1:3370/"), Ok("http://127.0.0.1:3370".into()));
     assert_eq!(of("https://c1:3370"), Ok("https://c1:3370".into()));
     assert_eq!(of("unix:/run/c1/api.sock"), Ok("unix:/run/c1/api.sock".into()));
-    assert!(of("127.0.0.1:3370").unwrap_err().contains("begin with http://"));
+    assert_eq!(of("127.0.0.1:3370"), Ok("https://127.0.0.1:3370".into()));
     assert!(of("http://c1:3370/api/v1").unwrap_err().contains("HOST:PORT"));
     assert!(of("ftp://c1").unwrap_err().contains("http://"));
 }

@@ -1,0 +1,127 @@
+//! Durations such as `30s`, `1m30s`, `1.5h`, `5 min` and `1d`.
+
+use std::time::Duration;
+
+use jiff::{Span, SpanRelativeTo};
+
+use crate::InvalidValue;
+
+/// A unit for [`parse`] and [`parse_count`].
+pub const SECOND: Duration = Duration::from_secs(1);
+/// A unit for [`parse`] and [`parse_count`].
+pub const MINUTE: Duration = Duration::from_mins(1);
+/// A unit for [`parse`] and [`parse_count`]. A day is always 24 hours.
+pub const DAY: Duration = Duration::from_hours(24);
+
+/// Parses a duration. A number without a unit counts in `unit`. Letter case is ignored, so `1M` is a minute.
+pub fn parse(text: &str, unit: Duration) -> Result<Duration, InvalidValue> {
+    let lower = text.trim().to_ascii_lowercase();
+    let invalid = || InvalidValue::new(text, "is not a duration; examples: 500ms, 30s, 1m30s, 1.5h, 7d");
+    let scaled = |number: &str, unit: Duration| {
+        let number: f64 = number.trim_end().parse().ok()?;
+        Duration::try_from_secs_f64(number * unit.as_secs_f64()).ok()
+    };
+    let is_number = |text: &str| {
+        text.trim_end()
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || byte == b'.')
+    };
+    if is_number(&lower) {
+        return scaled(&lower, unit).ok_or_else(invalid);
+    }
+    // jiff accepts fractions only of hours and smaller units.
+    if let Some(days) = lower.strip_suffix('d').filter(|days| is_number(days)) {
+        return scaled(days, DAY).ok_or_else(invalid);
+    }
+    let span: Span = lower.parse().map_err(|_| invalid())?;
+    let signed = span.to_duration(SpanRelativeTo::days_are_24_hours());
+    Duration::try_from(signed.map_err(|_| invalid())?).map_err(|_| invalid())
+}
+
+/// Parses a duration for a setting that is stored as a whole number of `unit`, named `units` in errors.
+pub fn parse_count<T: TryFrom<u128>>(text: &str, unit: Duration, units: &str) -> Result<T, InvalidValue> {
+    let too_long = |_| InvalidValue::new(text, "is too long a duration");
+    if let Ok(count) = text.trim().parse::<u128>() {
+        return T::try_from(count).map_err(too_long);
+    }
+    let nanos = parse(text, unit)?.as_nanos();
+    if !nanos.is_multiple_of(unit.as_nanos()) {
+        return Err(InvalidValue::new(
+            text,
+            format!("is not a whole number of {units}"),
+        ));
+    }
+    T::try_from(nanos / unit.as_nanos()).map_err(too_long)
+}
+
+/// Parses a setting in seconds: `90` or `1m30s`.
+pub fn seconds(text: &str) -> Result<u64, InvalidValue> {
+    parse_count(text, SECOND, "seconds")
+}
+
+/// Parses a setting in minutes: `60` or `1h`.
+pub fn minutes(text: &str) -> Result<u64, InvalidValue> {
+    parse_count(text, MINUTE, "minutes")
+}
+
+/// Parses a setting in days: `14` or `2w`.
+pub fn days<T: TryFrom<u128>>(text: &str) -> Result<T, InvalidValue> {
+    parse_count(text, DAY, "days")
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn common_spellings_are_accepted() {
+        for (text, millis) in [
+            ("30", 30_000),
+            ("1.5", 1500),
+            ("0", 0),
+            ("500ms", 500),
+            ("5m", 300_000),
+            ("5M", 300_000),
+            ("5min", 300_000),
+            (" 5 minutes ", 300_000),
+            ("1m30s", 90_000),
+            ("1m 30s", 90_000),
+            ("1.5m", 90_000),
+            ("1d", 86_400_000),
+            ("1.5d", 129_600_000),
+            ("1w", 604_800_000),
+            ("PT1H", 3_600_000),
+        ] {
+            assert_eq!(parse(text, SECOND), Ok(Duration::from_millis(millis)), "{text}");
+        }
+    }
+
+    #[test]
+    fn negative_and_calendar_durations_are_rejected() {
+        for text in ["", ".", "s", "d", "-1s", "1h ago", "1mo", "1y", "soon", "1e400"] {
+            assert!(parse(text, SECOND).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_count_is_never_rounded() {
+        assert_eq!(minutes("60"), Ok(60));
+        assert_eq!(minutes("1h"), Ok(60));
+        assert_eq!(minutes("18446744073709551615"), Ok(u64::MAX));
+        assert_eq!(days::<u16>("2w"), Ok(14));
+        let error = minutes("30s").unwrap_err().to_string();
+        assert_eq!(error, "\"30s\" is not a whole number of minutes");
+        assert!(days::<u16>("70000").is_err());
+    }
+
+    proptest! {
+        #![proptest_config(crate::tests::seeded())]
+
+        #[test]
+        fn parts_add_up(h in 0_u64..1000, m in 0_u64..1000, s in 0_u64..1000) {
+            prop_assert_eq!(seconds(&format!("{h}h{m}m{s}s")), Ok(h * 3600 + m * 60 + s));
+        }
+    }
+}
